@@ -1,12 +1,12 @@
 //! Placement's state for backup and restore: the last good backup, the marks of unfinished restores, the ranges
 //! whose versions were deleted, and the holds on merges.
 //!
-//! Flows in: what is durable, and reports. Flows out: what is to be made durable. There is no I/O, and the time is
-//! an argument.
+//! The inputs are the durable state, and reports. The output is the state to persist. There is no
+//! I/O, and the time is an argument.
 //!
-//! A **bypass** says that the versions of a range may have been deleted between two timestamps. A wider range or a
-//! longer time says no less. So the list is bounded by joining records, and never by dropping one that an
-//! incremental backup could still need.
+//! A **bypass** records that the versions of a range may have been deleted between two timestamps.
+//! Widening its range or its interval keeps it true. So the list is bounded by joining records, and
+//! never by dropping one that an incremental backup could still need.
 
 use std::collections::BTreeMap;
 
@@ -18,29 +18,32 @@ use esker_rpc::proto::ownershippb::Fence;
 use prost::Message as _;
 use thiserror::Error;
 
-/// Records of deleted ranges, and the bytes of each bound. All are written as one value.
+/// The maximum number of bypass records, and the maximum size of each range bound. All records are
+/// written as one value.
 const MAX_BYPASSES: usize = 256;
 const MAX_BOUND_BYTES: usize = 256;
 
-/// How long a deletion may take whose end its store does not report.
+/// The assumed duration of a deletion whose end its store has not reported.
 const OPEN_BYPASS_MS: u64 = 60_000;
 
-/// Restores that may be unfinished at the same time, and the bytes of their ids and of locations.
+/// The maximum number of unfinished restores, and the maximum size of an id or a location.
 const MAX_RESTORES: usize = 64;
 const MAX_TEXT_BYTES: usize = 2 << 10;
 
-/// The bounds of one restore's fence, which may be as long as keys.
+/// The maximum total size of the bounds of one restore's fence. Each may be as long as a key.
 const MAX_FENCE_BYTES: usize = 48 << 10;
-/// Restores that have ended and whose time is still refused to snapshots. The oldest is forgotten first.
+/// How many finished restores are remembered, so that snapshots from their time are still refused.
+/// The oldest is forgotten first.
 const MAX_ENDED_RESTORES: usize = 8;
 
 /// How long a hold on merges lasts unless it is renewed.
 const MERGE_HOLD_MS: u64 = 60_000;
-/// Holds, and the ranges of each. More ranges are held as one that spans them.
+/// The maximum number of merge holds, and of ranges in each. A hold with more ranges uses one range
+/// that spans them.
 const MAX_MERGE_HOLDS: usize = 64;
 const MAX_HELD_RANGES: usize = 64;
 
-/// Why a report was not taken.
+/// Why a report was refused.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum BackupError {
     #[error("an id or a location has more than {MAX_TEXT_BYTES} bytes")]
@@ -57,7 +60,7 @@ pub enum BackupError {
     NotIssued(u64),
 }
 
-/// What is durable. A change is made on a clone, which replaces this when it is durable.
+/// The durable backup state. A change is made on a clone, which replaces this once it is durable.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct BackupState(State);
 
@@ -66,7 +69,7 @@ impl BackupState {
         BackupState(stored)
     }
 
-    /// As it is to be stored.
+    /// The state in its stored form.
     pub fn stored(&self) -> State {
         self.0.clone()
     }
@@ -85,7 +88,7 @@ impl BackupState {
         self.0.bypasses.iter().filter(move |bypass| bypass.ended_ts > since.0)
     }
 
-    /// Takes a complete backup for the last one, unless a later one is known.
+    /// Records a complete backup as the last one, unless a later one is known.
     pub fn record_backup(&mut self, backup: LastBackup, now: Timestamp) -> Result<(), BackupError> {
         check_text(&backup.location)?;
         check_issued(backup.ts, now)?;
@@ -95,20 +98,21 @@ impl BackupState {
         Ok(())
     }
 
-    /// Marks a restore as unfinished. One that is resumed keeps its mark.
+    /// Marks a restore as unfinished. A resumed restore keeps its existing mark.
     pub fn begin_restore(&mut self, restore: Restore, asked_ts: u64) -> Result<(), BackupError> {
         check_text(&restore.id).and(check_text(&restore.source))?;
         if restore.ranges.iter().map(|range| range.encoded_len()).sum::<usize>() > MAX_FENCE_BYTES {
             return Err(BackupError::FenceTooLarge);
         }
         if let Some(known) = self.0.restores.iter_mut().find(|known| known.id == restore.id) {
-            // A mark of release 0.2.0 gets its fence now.
+            // A mark written by release 0.2.0 has no fence, and gets one now.
             if known.ranges.is_empty() {
                 known.ranges = restore.ranges;
             }
             return Ok(());
         }
-        // A request that was delayed would fence the keys again, and nobody would be left to end that.
+        // Refuse a delayed request. It would fence the keys again, with no restore left to lift the
+        // fence.
         let ended = &self.0.ended_restores;
         if ended.iter().any(|known| known.id == restore.id && known.ended_ts > asked_ts) {
             return Err(BackupError::NotMarked);
@@ -120,7 +124,7 @@ impl BackupState {
         Ok(())
     }
 
-    /// Notes that a restore has found its keys empty behind its fence.
+    /// Records that a restore has fenced its keys and found them empty.
     pub fn confirm_restore(&mut self, id: &str) -> Result<(), BackupError> {
         let known = self.0.restores.iter_mut().find(|known| known.id == id);
         known.ok_or(BackupError::NotMarked)?.is_checking = false;
@@ -135,14 +139,16 @@ impl BackupState {
     pub fn end_restore(&mut self, id: &str, now: Timestamp) {
         let Some(at) = self.restores().iter().position(|known| known.id == id) else { return };
         let mut ended = Restore { ended_ts: now.0, ..self.0.restores.remove(at) };
-        // No snapshot shows a part of it if it has written nothing, and raw keys have no snapshots.
+        // Keep only fences that matter to snapshots. A restore that wrote nothing cannot be seen
+        // half done, and raw keys have no snapshots.
         ended.ranges.retain(|range| !ended.is_checking && !range.is_raw);
         let all = &mut self.0.ended_restores;
         all.push(ended);
         all.drain(..all.len().saturating_sub(MAX_ENDED_RESTORES));
     }
 
-    /// The fences of the unfinished restores, and of those during which a snapshot can still be read.
+    /// The fences of unfinished restores, and of finished ones whose time is still above the safe
+    /// point, and so readable.
     pub fn fences(&self, safe_point: u64) -> Vec<Fence> {
         let ended = self.0.ended_restores.iter().filter(|ended| ended.ended_ts > safe_point);
         let fence = |restore: &Restore| Fence {
@@ -154,7 +160,8 @@ impl BackupState {
         self.restores().iter().chain(ended).map(fence).collect()
     }
 
-    /// Takes a store's report that it is about to delete a range, or that it has. Either may come twice, or late.
+    /// Records a store's report that it is about to delete a range, or has done so. Either report
+    /// may be duplicated or late.
     pub fn record_bypass(
         &mut self,
         mut bypass: Bypass,
@@ -166,7 +173,7 @@ impl BackupState {
         let open_for = if bypass.is_open { OPEN_BYPASS_MS } else { 0 };
         bypass.ended_ts = now.0.saturating_add(Timestamp::new(open_for, 0).0);
         let bypasses = &mut self.0.bypasses;
-        // No increment can begin below the safe point.
+        // No incremental backup can begin below the safe point.
         bypasses.retain(|known| known.ended_ts >= safe_point.0);
         let is_same =
             |known: &Bypass| known.began_ts == bypass.began_ts && known.range == bypass.range;
@@ -191,12 +198,14 @@ fn check_issued(ts: u64, now: Timestamp) -> Result<(), BackupError> {
     if (1..=now.0).contains(&ts) { Ok(()) } else { Err(BackupError::NotIssued(ts)) }
 }
 
-/// A range with short bounds that contains this one. It holds nothing of the message that it came in.
+/// A range with short bounds that contains `range`. Its bounds are copies, so that they do not pin
+/// the message.
 fn widened(range: &KeyBounds) -> KeyBounds {
     let prefix = |key: &Bytes| key[..key.len().min(MAX_BOUND_BYTES)].to_vec();
     let mut end = prefix(&range.end_key);
     if end.len() < range.end_key.len() {
-        // The least key above all that begin so. If there is none, the range has no end.
+        // The smallest key above all keys with this prefix. If there is none, the range is
+        // unbounded.
         end.truncate(end.iter().rposition(|byte| *byte != u8::MAX).map_or(0, |at| at + 1));
         if let Some(last) = end.last_mut() {
             *last += 1;
@@ -205,7 +214,8 @@ fn widened(range: &KeyBounds) -> KeyBounds {
     KeyBounds { start_key: prefix(&range.start_key).into(), end_key: end.into() }
 }
 
-/// Joins the two records that began nearest in time. As a rule they are neighbouring regions of one deletion.
+/// Joins the two records that began closest in time. They are usually neighbouring regions of one
+/// deletion.
 fn join_nearest(bypasses: &mut Vec<Bypass>) {
     bypasses.sort_by_key(|bypass| bypass.began_ts);
     let gap = |at: &usize| bypasses[*at].began_ts - bypasses[*at - 1].began_ts;
@@ -221,17 +231,18 @@ fn join_nearest(bypasses: &mut Vec<Bypass>) {
     joined.ended_ts = joined.ended_ts.max(later.ended_ts);
     joined.newest_lost_ts = joined.newest_lost_ts.max(later.newest_lost_ts);
     joined.has_failed &= later.has_failed;
-    // So that the report of its end does not shorten it.
+    // Close the record, so that a later report of its end does not shorten it.
     joined.is_open = false;
 }
 
-/// The ranges of stored keys in which no small regions are merged for now. They are only in the leader's memory:
-/// their owners renew them, and a new leader merges nothing during its first cooldown.
+/// The ranges of stored keys in which automatic merges are suspended. They are kept only in the
+/// leader's memory, which is enough because their owners renew them, and a new leader merges
+/// nothing during its first cooldown.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MergeHolds(BTreeMap<u64, (Vec<KeyRange>, Time)>);
 
 impl MergeHolds {
-    /// Begins or renews a hold. Without ranges it ends.
+    /// Begins or renews a hold. An empty list of ranges ends it.
     pub fn set(
         &mut self,
         id: u64,
@@ -252,7 +263,7 @@ impl MergeHolds {
         Ok(())
     }
 
-    /// Whether a region with this range is to stay as it is.
+    /// Whether a hold covers any part of this region.
     pub fn holds(&self, region: &KeyRange, now: Time) -> bool {
         let mut current = self.0.values().filter(|(_, until)| now < *until);
         current.any(|(ranges, _)| ranges.iter().any(|range| range.overlaps(region)))

@@ -34,38 +34,39 @@ pub use lookups::DirtyRegion;
 pub use manual_ops::{CancelError, MoveProgress, MoveRequest};
 pub use overrides::{ALL_SCHEDULERS, Decision, DecisionError, SettingState, StoreChange};
 
-/// Regions that one tick examines, beside those with an operator, so that a tick takes a bounded time.
+/// How many regions one tick examines, in addition to those with an operator. This bounds the
+/// duration of a tick.
 const PATROL_BATCH_REGIONS: usize = 512;
-/// A leader of placement removes no replica from a region that it has known for less than this. An earlier
-/// leader may have added the replica because a user asked for it. The user's client asks again, and may
-/// have to wait until all stores have reported, which they do every five seconds.
+/// Placement's leader removes no replica from a region that it has known for less than this. An
+/// earlier leader may have added the replica at a user's request. The user's client retries that
+/// request, but may have to wait until all stores have reported, which they do every five seconds.
 const REMOVAL_GRACE_MS: u64 = 10_000;
 
-/// Draws the id of a new replica; `None` when no id is at hand.
+/// Allocates the id of a new replica, or returns `None` if no id is available.
 pub type FreshPeer<'a> = &'a mut dyn FnMut() -> Option<PeerId>;
 
-/// The cluster map and the operators on it.
+/// The cluster map and its operators.
 pub struct Cluster {
     pub stores: StoreMap,
     pub regions: RegionMap,
     pub operators: OperatorSet,
     pub config: ScheduleConfig,
-    /// What earlier leaders of placement knew of the regions. Lookups use it, and schedulers do not.
+    /// The regions as earlier placement leaders knew them. Lookups use this, and schedulers do not.
     pub region_cache: RegionCache,
-    /// How much the regions and the stores are read and written.
+    /// The read and write rates of regions and stores.
     pub flows: Flows,
-    /// The settings as they were at first, in their order.
+    /// The initial value of each setting, in the order of `SETTINGS`.
     defaults: Vec<u64>,
-    /// Which stores may be slow, or well again.
+    /// The stores that may have become slow, or may have recovered.
     suspicions: Suspicions,
     /// When the first region was reported.
     began: Option<Time>,
-    /// Where the patrol continues.
+    /// The key at which the patrol of all regions continues.
     patrol_from: Bytes,
 }
 
 impl Cluster {
-    /// A cluster without regions, and with the stores that are durable.
+    /// A cluster with the durable stores, and no regions yet.
     pub fn new(stores: StoreMap, config: ScheduleConfig, limits: OperatorLimits) -> Self {
         Self {
             stores,
@@ -81,7 +82,7 @@ impl Cluster {
         }
     }
 
-    /// What the schedulers read.
+    /// The view that the schedulers read.
     pub fn view(&self, now: Time) -> View<'_> {
         View {
             stores: &self.stores,
@@ -92,8 +93,8 @@ impl Cluster {
         }
     }
 
-    /// Takes in the durable descriptor of a store. What a store has reported that is permanently gone
-    /// counts against no other report any more.
+    /// Applies a store's durable descriptor. The reports of a permanently removed store stop
+    /// counting against other reports.
     pub fn put_store(&mut self, store: StoreDescriptor, now: Time) {
         if store.state == StoreState::Tombstone {
             self.regions.release(store.id);
@@ -102,7 +103,7 @@ impl Cluster {
         self.stores.put(store, now);
     }
 
-    /// Takes in a leader's report, and returns the command for that leader.
+    /// Handles a region heartbeat, and returns the command for its leader, if any.
     pub fn heartbeat(
         &mut self,
         report: RegionReport,
@@ -128,8 +129,8 @@ impl Cluster {
         Ok(self.check_region(id, now, fresh))
     }
 
-    /// Takes a report into the map, and returns the regions that it displaced. Notes which records of regions
-    /// are to be written because of it: those of which clients would be served something else from now on.
+    /// Applies a report to the map, and returns the regions that it displaced. It marks a region's
+    /// durable record as dirty if the routing that clients get has changed.
     fn learn(&mut self, report: RegionReport, now: Time) -> Result<Vec<RegionId>, RefusedReport> {
         let id = report.region.id;
         let known = self.regions.get(id).or_else(|| self.region_cache.recorded(id));
@@ -154,13 +155,14 @@ impl Cluster {
         }
         if let Some(known) = known {
             self.region_cache.invalidate(&known.region);
-            // What was split, and merged before its leader reported it, is in the flows alone.
+            // A region that was split and merged again before its leader reported it exists only in
+            // the flows.
             known.absorbed.iter().for_each(|gone| self.flows.forget(*gone));
         }
         Ok(displaced)
     }
 
-    /// The region of which a new one was a part until now, if there is one.
+    /// The known region from which `new` has just been split, if any.
     fn has_split(&self, new: &Region) -> Option<RegionId> {
         if self.regions.get(new.id).is_some() {
             return None;
@@ -170,8 +172,7 @@ impl Cluster {
         has_part.then_some(whole.id)
     }
 
-    /// Whether a region may have been asked to merge into another, and not have reported what came
-    /// of it.
+    /// Whether a region may have been asked to merge, and has not yet reported the outcome.
     fn may_merge(&self, id: RegionId, now: Time) -> bool {
         let is_merge = |operator: &Operator| operator.merges_into().is_some();
         self.operators.get(id).is_some_and(is_merge)
@@ -189,8 +190,8 @@ impl Cluster {
     ) -> Option<SchedulingCommand> {
         let report = self.regions.get(id)?.clone();
         if let Some(why) = self.lost_store_of(&report, now) {
-            // The operator would wait for that store until its time is over, and nothing else is
-            // planned for the region meanwhile.
+            // Otherwise the operator would wait for that store until it timed out, and nothing else
+            // could be planned for the region meanwhile.
             self.operators.cancel(id, &why, now);
             self.log_end(id);
         }
@@ -209,11 +210,12 @@ impl Cluster {
                 return command;
             }
         }
-        // Another region may be about to be merged into this one.
+        // The region may be the target of another region's merge.
         if self.operators.is_full() || self.operators.concerning(id).is_some() {
             return None;
         }
-        // A new replica would be copied from the leader. Without an id for it, none is planned.
+        // A new replica would be copied from the leader. If the leader cannot send one now,
+        // withhold the id, so that none is planned.
         let may_send = self.operators.may_send(report.leader.store)
             && self.operators.may_schedule(OperatorKind::Replica);
         let mut fresh = || if may_send { fresh() } else { None };
@@ -221,7 +223,8 @@ impl Cluster {
         if self.is_early(&proposed, now) { None } else { self.start(proposed, now) }
     }
 
-    /// Whether an operator would remove a replica that may be wanted: see [`REMOVAL_GRACE_MS`].
+    /// Whether an operator would remove a replica that a user may have requested: see
+    /// [`REMOVAL_GRACE_MS`].
     fn is_early(&self, proposed: &Operator, now: Time) -> bool {
         let known = self.regions.history(proposed.region);
         let is_new =
@@ -233,12 +236,13 @@ impl Cluster {
         is_new && proposed.steps().0.iter().any(removes)
     }
 
-    /// Why a store that the region's operator counts on is no longer fit for that. A user who waits for
-    /// the operator hears it as soon as the store has been silent for a while. A repair then begins anew, if
-    /// another store can take the copy.
+    /// Why a store that the region's operator depends on has become unsuitable, if one has. A
+    /// user's operator fails as soon as the store has been silent for a while. A repair is then
+    /// planned again, if another store can take the copy.
     fn lost_store_of(&self, report: &RegionReport, now: Time) -> Option<String> {
         let (operator, view) = (self.operators.get(report.region.id)?, self.view(now));
-        // It was to have its share of leaders, and has got slow or full since, or has stalled.
+        // A balancing transfer is pointless if its target has since become slow or full, or has
+        // stalled.
         let is_for_share = matches!(operator.kind, OperatorKind::Leader | OperatorKind::Hot);
         let transferee = operator.moves_leader_to().filter(|_| is_for_share);
         let should_shed_leaders = |store: &StoreId| {
@@ -262,8 +266,8 @@ impl Cluster {
         })
     }
 
-    /// Compares a region's operator with a report. When it has succeeded, the region is to have as many
-    /// replicas from now on as a user has asked for.
+    /// Advances a region's operator by a report. When a user's operator succeeds, the resulting
+    /// replica counts become the region's override.
     fn proceed(&mut self, report: &RegionReport, now: Time) -> Option<SchedulingCommand> {
         let id = report.region.id;
         let command = self.operators.on_report(report, now);
@@ -285,9 +289,10 @@ impl Cluster {
         }
     }
 
-    /// Admits an operator that a scheduler proposes, and returns its first step.
+    /// Admits an operator that a scheduler proposes, and returns its first command.
     fn start(&mut self, operator: Operator, now: Time) -> Option<SchedulingCommand> {
-        // A joint configuration needs two majorities, so no limit keeps a region in one.
+        // Leaving a joint configuration is exempt from the limits, because a joint configuration
+        // needs two majorities.
         let leaves_joint = operator.steps().0 == [Step::LeaveJoint];
         if !leaves_joint && !self.operators.may_schedule(operator.kind) {
             return None;
@@ -295,7 +300,7 @@ impl Cluster {
         self.admit(operator, now).unwrap_or_default()
     }
 
-    /// As [`Cluster::start`], with the reason if the operator is not admitted.
+    /// Admits an operator like [`Cluster::start`], but returns the reason if it is refused.
     fn admit(
         &mut self,
         operator: Operator,
@@ -312,7 +317,7 @@ impl Cluster {
         Ok(report.and_then(|report| self.proceed(&report, now)))
     }
 
-    /// Examines the next part of the regions, and balances the cluster once all regions are known.
+    /// Examines the next batch of regions, and balances the cluster once all regions are known.
     pub fn tick(&mut self, now: Time, fresh: FreshPeer<'_>) -> Vec<SchedulingCommand> {
         self.operators.expire(now);
         self.expire_overrides(now);
@@ -324,7 +329,8 @@ impl Cluster {
         part.iter().for_each(|report| self.flows.expire(report.region.id, now));
         self.patrol_from =
             part.last().and_then(|last| last.region.range.end().cloned()).unwrap_or_default();
-        // A command may have been lost, and of a quiescent region the next report comes minutes later.
+        // Check every region with an operator too. A command may have been lost, and a quiescent
+        // region's next report is minutes away.
         let mut regions: Vec<_> = self.operators.iter().map(|operator| operator.region).collect();
         regions.extend(part.iter().map(|report| report.region.id));
         let mut commands: Vec<_> =
@@ -349,7 +355,8 @@ impl Cluster {
         commands
     }
 
-    /// Merges a region into its neighbour on request. Does nothing if that is in progress.
+    /// Merges a region into its neighbour on request. Does nothing if that merge is already in
+    /// progress.
     pub fn merge(
         &mut self,
         region: RegionId,
@@ -366,10 +373,10 @@ impl Cluster {
         Ok(self.admit(operator, now)?)
     }
 
-    /// Takes in the outcome of a split before its regions' own heartbeats come. The store that led
-    /// the split region will almost always lead its parts, so they are entered under its replicas.
-    /// Where that is wrong, the first heartbeat corrects it. Without this, the map would have no
-    /// region for the keys of a new part until its first heartbeat.
+    /// Applies the outcome of a split before its regions' own heartbeats arrive. The store that led
+    /// the parent will almost always lead the parts, so they are entered with its replicas as their
+    /// leaders. If that is wrong, the first heartbeat corrects it. Without this, the map would have
+    /// no region for a new part's keys until its first heartbeat.
     pub fn split_happened(&mut self, regions: Vec<Region>, now: Time) {
         self.regions.advance(now);
         let Some(whole) = regions.iter().find_map(|region| self.regions.get(region.id)) else {
@@ -386,7 +393,8 @@ impl Cluster {
                 continue;
             }
             let id = region.id;
-            // A replica that was behind is so in each part. An empty learner must not take a voter's place.
+            // A replica that lagged in the parent lags in each part. Otherwise an empty learner
+            // could replace a voter.
             let in_part = |peer| Some(region.peer_on(whole.region.peer(peer)?.store)?.id);
             let down = |down: &DownPeer| Some(DownPeer { peer: in_part(down.peer)?, ..*down });
             let report = RegionReport {
@@ -651,7 +659,7 @@ mod tests {
         let requests = |cluster: &Cluster| cluster.flows.led_by(StoreId(2)).requests;
         let before = requests(&cluster);
         cluster.split_happened(parts.to_vec(), Time::from_millis(2_000));
-        // One may be lost by rounding.
+        // Rounding may lose one.
         let is_as_busy = before > 2 && requests(&cluster).abs_diff(before) <= 1;
         assert!(is_as_busy, "{before} and then {}", requests(&cluster));
         assert!(cluster.regions.covers_all_keys());

@@ -1,11 +1,12 @@
-//! The pairs that clients keep in placement by etcd's protocol. TiKV's Go clients look there for the
-//! safe point of garbage collection. No key means anything here.
+//! The key-value pairs that clients keep in placement through etcd's protocol. TiKV's Go clients
+//! look there for the GC safe point. Placement gives no key a meaning.
 //!
-//! Flows in: what is durable, and puts. Flows out: what is to be made durable, and the pairs of ranges.
-//! There is no I/O.
+//! The inputs are the durable pairs, and puts. The outputs are the pairs to persist, and the
+//! results of range reads. There is no I/O.
 //!
-//! **Revisions.** They begin at 1, and each put has the next one, whichever member leads. No pair is
-//! ever removed, so the latest revision is that of the pair that was put last. Earlier values are not kept.
+//! **Revisions** begin at 1, and each put gets the next one, whichever member leads. No pair is
+//! ever removed, so the latest revision is that of the most recently written pair. Earlier values
+//! are not kept.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -14,17 +15,18 @@ use bytes::Bytes;
 use esker_rpc::proto::mvccpb::KeyValue;
 use thiserror::Error;
 
-/// Pairs, the bytes of a key, and those of a value.
+/// The maximum number of pairs, and the maximum sizes of a key and of a value.
 pub const MAX_PAIRS: usize = 4_096;
 pub const MAX_KEY_BYTES: usize = 1 << 10;
 pub const MAX_VALUE_BYTES: usize = 64 << 10;
-/// Bytes of all keys and values together. So all pairs fit in one response that any gRPC client takes.
+/// The maximum total size of all keys and values, so that all pairs fit in one response that any
+/// gRPC client accepts.
 pub const MAX_BYTES: usize = 2 << 20;
 
-/// The end of a range that has all keys from its first one on.
+/// The range end that means "unbounded" in etcd's protocol.
 const NO_END: &[u8] = b"\0";
 
-/// Why a pair was not put.
+/// Why a put was refused.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum PutError {
     #[error("a key of {size} bytes: a key has 1 to {MAX_KEY_BYTES}")]
@@ -50,7 +52,7 @@ fn size(pair: &KeyValue) -> usize {
 }
 
 impl EtcdPairs {
-    /// The pairs that are durable.
+    /// Restores the durable pairs.
     pub fn resume(durable: Vec<KeyValue>) -> Self {
         let mut pairs = Self { pairs: BTreeMap::new(), bytes: 0, revision: 1 };
         durable.into_iter().for_each(|pair| pairs.apply(pair));
@@ -73,7 +75,8 @@ impl EtcdPairs {
         })
     }
 
-    /// The pair as it is after a put. The caller makes it durable, and then calls [`EtcdPairs::apply`].
+    /// Validates a put, and returns the resulting pair. The caller makes it durable, and then calls
+    /// [`EtcdPairs::apply`].
     pub fn plan(&self, key: &[u8], value: &[u8]) -> Result<KeyValue, PutError> {
         if !(1..=MAX_KEY_BYTES).contains(&key.len()) {
             return Err(PutError::Key { size: key.len() });
@@ -87,7 +90,8 @@ impl EtcdPairs {
             return Err(PutError::Full);
         }
         Ok(KeyValue {
-            // They are kept for long, and the caller's are slices of a whole request.
+            // Copy the bytes, because they are kept for long, and the caller's are slices of a
+            // whole request.
             key: Bytes::copy_from_slice(key),
             value: Bytes::copy_from_slice(value),
             create_revision: old.map_or(revision, |old| old.create_revision),
@@ -97,7 +101,7 @@ impl EtcdPairs {
         })
     }
 
-    /// Takes in a pair that is durable.
+    /// Applies a pair that has been made durable.
     pub fn apply(&mut self, pair: KeyValue) {
         self.revision = self.revision.max(pair.mod_revision);
         self.bytes += size(&pair);

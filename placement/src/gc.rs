@@ -1,8 +1,8 @@
-//! The policy of automatic garbage collection: how far it may go, and when it runs. `docs/operations/gc.md`
-//! describes the whole.
+//! The policy of automatic garbage collection: how far it may go, and when it runs.
+//! `docs/operations/gc.md` describes the whole mechanism.
 //!
-//! Flows in: ticks, the setting `gc-life-time`, and what clients report of their oldest snapshots.
-//! Flows out: a limit for the safe point. Nothing here does I/O or is durable.
+//! The inputs are ticks, the setting `gc-life-time`, and clients' reports of their oldest
+//! snapshots. The output is a limit for the safe point. Nothing here does I/O or is durable.
 //!
 //! Time is counted in the ticks of a leader that serves, not by a clock. While placement is frozen
 //! or has no majority, no client can report, and no report expires.
@@ -17,23 +17,28 @@ use esker_model::Timestamp;
 
 /// The interval between two ticks.
 pub const TICK: Duration = Duration::from_secs(1);
-/// Ticks for which a client's report holds. Clients repeat it every second. A new leader waits as
-/// long, so that it has heard from every client that its predecessor would have waited for.
+/// How many ticks a client's report stays valid. Clients repeat it every second. A new leader waits
+/// this long, so that it has heard from every client that its predecessor would have waited for.
 pub const HOLD_TICKS: u64 = 20;
-/// Ticks by which the safe point stays behind, whatever the life time. A client first reports a
+/// How many ticks the safe point lags at least, whatever the life time. A client first reports a
 /// snapshot within two seconds.
 const GRACE_TICKS: usize = 4;
-/// Clients whose reports are kept apart. The reports of further ones are joined, so no client evicts another's.
+/// How many clients' reports are tracked individually. Further reports are joined, so no client
+/// evicts another's.
 const MAX_HOLDS: usize = 16_384;
-/// A lock that is kept alive for longer is rolled back, so that no client stops collection for ever.
+/// A lock that is kept alive for longer than this is rolled back, so that no client can stop
+/// collection forever.
 pub const MAX_LOCK_AGE_MS: u64 = 24 * 60 * 60 * 1_000;
-/// For the same reason, a snapshot holds collection back only so far behind the life time.
+/// A snapshot holds collection back by at most this much beyond the life time, so that no client
+/// can stop it forever.
 const MAX_HOLD_LAG_MS: u64 = MAX_LOCK_AGE_MS;
 
-/// Rounds in one life time. History is kept for up to one interval longer than the life time.
+/// The number of rounds per life time. History is kept for up to one interval longer than the life
+/// time.
 const ROUNDS_PER_LIFE_TIME: u32 = 10;
 const MAX_INTERVAL: Duration = Duration::from_secs(600);
-/// The pause after a round, in times its duration, so that scanning many regions is not continuous.
+/// The pause after a round, as a multiple of its duration, so that scanning many regions is not
+/// continuous.
 const PAUSE_FACTOR: u32 = 4;
 const MAX_RETRY_PAUSE: Duration = Duration::from_secs(30);
 
@@ -44,20 +49,21 @@ struct Hold {
     expires_at_tick: u64,
 }
 
-/// What one leader knows for automatic collection.
+/// One leader's state for automatic collection.
 #[derive(Debug, Default)]
 pub struct AutoGc {
     ticks: u64,
-    /// The time at the last ticks, in milliseconds, oldest first.
+    /// The times of the latest ticks, in milliseconds, oldest first.
     recent_ms: VecDeque<u64>,
     holds: BTreeMap<u64, Hold>,
-    /// The oldest report of each tick that found `holds` full, by that tick. At most [`HOLD_TICKS`].
+    /// For each tick that found `holds` full, the oldest of the reports that did not fit. At most
+    /// [`HOLD_TICKS`].
     overflow: BTreeMap<u64, Hold>,
-    /// Reports of older snapshots are ignored, so that none of them hides a report that counts.
+    /// Reports of snapshots older than this are ignored, so that none of them hides a valid report.
     horizon: Timestamp,
     /// No version is older than this.
     history_start: Timestamp,
-    /// Whether a store has asked for the safe point. Only stores with transactional data do, so a
+    /// Whether any store has asked for the safe point. Only stores with transactional data do, so a
     /// cluster of raw keys is never scanned.
     has_transactions: bool,
 }
@@ -69,11 +75,13 @@ impl AutoGc {
         AutoGc { ticks, history_start, ..AutoGc::default() }
     }
 
-    /// To be called every [`TICK`] while the leader serves, with the time of its timestamps.
+    /// Advances by one tick. Call this every [`TICK`] while the leader serves, with the physical
+    /// time of its timestamps.
     pub fn tick(&mut self, now_ms: u64, life_time_ms: u64) {
         self.ticks += 1;
         let kept_ms = if life_time_ms == life_time::OFF { now_ms } else { life_time_ms };
-        // By the time of some ticks ago, as the goal is, so that a jump of timestamps ends no hold at once.
+        // Use the time of a few ticks ago, as the goal does, so that a jump of the timestamps does
+        // not end a hold at once.
         let then_ms = self.recent_ms.front().copied().unwrap_or(now_ms);
         let horizon_ms = then_ms.saturating_sub(kept_ms).saturating_sub(MAX_HOLD_LAG_MS);
         self.horizon = Timestamp::new(horizon_ms, 0);
@@ -116,8 +124,8 @@ impl AutoGc {
         self.holds.values().chain(self.overflow.values()).map(|hold| hold.oldest).min()
     }
 
-    /// The safe point that the life time asks for, before holds and barriers. `None` if there is
-    /// nothing to collect, or it is too early to know.
+    /// The safe point that the life time calls for, before holds and barriers are applied. `None`
+    /// if there is nothing to collect, or it is too early to know.
     pub fn goal(&self, life_time_ms: u64) -> Option<Timestamp> {
         let is_ready = self.ticks >= HOLD_TICKS && self.recent_ms.len() > GRACE_TICKS;
         if life_time_ms == life_time::OFF || !self.has_transactions || !is_ready {
@@ -129,7 +137,8 @@ impl AutoGc {
     }
 }
 
-/// The pause after a round that `took` so long. `is_urgent`: a client's request is still open.
+/// The pause after a round that lasted `took`. `is_urgent` is set while a client's request for
+/// collection is unfinished.
 pub fn pause(life_time_ms: u64, took: Duration, is_urgent: bool) -> Duration {
     let life_time = match life_time_ms {
         life_time::OFF => MAX_INTERVAL,
@@ -139,7 +148,7 @@ pub fn pause(life_time_ms: u64, took: Duration, is_urgent: bool) -> Duration {
     interval.clamp(TICK, MAX_INTERVAL).max((took * PAUSE_FACTOR).min(life_time))
 }
 
-/// The pauses between rounds that fail in a row. Each begins again at the first region.
+/// The backoff between consecutive failed rounds. Each retry starts again at the first region.
 pub fn retry_backoff() -> Backoff {
     Backoff::new(TICK, MAX_RETRY_PAUSE)
 }

@@ -1,34 +1,34 @@
-//! Settings that clients share through placement: names that look like paths, and values that mean
-//! nothing here.
+//! Settings that clients share through placement. Their names look like paths, and placement gives
+//! their values no meaning.
 //!
-//! Flows in: what is durable, and changes. Flows out: what is to be made durable, and what those who
-//! watch have not seen yet. There is no I/O.
+//! The inputs are the durable settings, and changes. The outputs are the changes to persist, and
+//! those that watchers have not seen yet. There is no I/O.
 //!
-//! **Revisions.** Every change has a number, one more than the change before, whichever member leads.
-//! A client reads the settings as of a revision, and then watches from there or from the next one. It
-//! misses nothing: either all changes since that revision are kept, or it is told to read the
-//! settings again. A new leader remembers no changes. It counts its beginning as one, in which nothing
-//! changes. So a client that read the settings from it can watch from there.
+//! **Revisions.** Every change gets the next revision number, whichever member leads. A client
+//! reads the settings as of a revision, and then watches from that revision or the next. It misses
+//! nothing: either all changes since that revision are still kept, or it is told to read the
+//! settings again. A new leader remembers no changes, and counts the start of its term as an empty
+//! change. So a client that read the settings from it can watch from there.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use thiserror::Error;
 
-/// Settings, the bytes of a name, and those of a value.
+/// The maximum number of settings, and the maximum sizes of a name and of a value.
 pub const MAX_ITEMS: usize = 4_096;
 pub const MAX_NAME_BYTES: usize = 1 << 10;
 pub const MAX_VALUE_BYTES: usize = 64 << 10;
-/// Bytes of all names and values together. The leader of placement has them in memory, and each of its
-/// successors reads them when it begins.
+/// The maximum total size of all names and values. Placement's leader holds them in memory, and
+/// each new leader loads them all.
 pub const MAX_BYTES: usize = 16 << 20;
-/// Settings that are changed together, and their bytes.
+/// The maximum number and total size of the settings in one change.
 pub const MAX_CHANGES: usize = 256;
 pub const MAX_CHANGED_BYTES: usize = 1 << 20;
-/// Changed settings that are kept for those who watch.
+/// How many changed settings are kept for watchers.
 pub const MAX_HISTORY_CHANGES: usize = 256;
 
-/// Why settings were not changed. Nothing was.
+/// Why a change of settings was refused. Nothing was changed.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum ConfigError {
     #[error(
@@ -47,7 +47,8 @@ pub enum ConfigError {
     Full,
 }
 
-/// Changes since a revision that nobody remembers. The settings are to be read again.
+/// The error for a watch from a revision whose changes are no longer kept. The client must read the
+/// settings again.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error(
     "changes since revision {asked} are asked for, and those up to {forgotten} are forgotten: read the \
@@ -62,20 +63,20 @@ pub struct Forgotten {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Change {
     pub name: String,
-    /// `None` for a setting that is gone.
+    /// `None` if the setting was removed.
     pub value: Option<Bytes>,
 }
 
-/// All settings, and the last changes.
+/// All settings, and the latest changes.
 #[derive(Debug, Default)]
 pub struct GlobalConfig {
     items: BTreeMap<String, Bytes>,
     bytes: usize,
-    /// The number of the last change.
+    /// The revision of the last change.
     revision: u64,
-    /// Changes up to this one are not kept.
+    /// Changes up to this revision are no longer kept.
     forgotten: u64,
-    /// Oldest first. What changed together has the same number.
+    /// Oldest first. Settings that changed together have the same revision.
     changes: VecDeque<(u64, Change)>,
 }
 
@@ -93,26 +94,26 @@ pub fn join(path: &str, name: &str) -> Result<String, ConfigError> {
 }
 
 impl GlobalConfig {
-    /// The settings that are durable, as of the last change.
+    /// Restores the durable settings, whose last change had this revision.
     pub fn resume(items: Vec<(String, Bytes)>, revision: u64) -> Self {
         let items: BTreeMap<_, _> = items.into_iter().collect();
         let bytes = items.iter().map(|(name, value)| name.len() + value.len()).sum();
-        // The beginning of this leader counts as a change: see above.
+        // The start of this leader's term counts as a change: see the module's documentation.
         let begun = revision + 1;
         Self { items, bytes, revision: begun, forgotten: revision, changes: VecDeque::new() }
     }
 
-    /// The number of the last change.
+    /// The revision of the last change.
     pub fn revision(&self) -> u64 {
         self.revision
     }
 
-    /// The value of a setting, by its whole name.
+    /// The value of a setting, by its full name.
     pub fn get(&self, name: &str) -> Option<&Bytes> {
         self.items.get(name)
     }
 
-    /// All settings whose names begin with `prefix`, by name.
+    /// All settings whose names begin with `prefix`, in name order.
     pub fn below<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = (&'a String, &'a Bytes)> {
         let from = self
             .items
@@ -120,8 +121,8 @@ impl GlobalConfig {
         from.take_while(move |(name, _)| name.starts_with(prefix))
     }
 
-    /// Whether changes may be made together. The caller then makes them durable, with the next
-    /// revision, and calls [`GlobalConfig::apply`].
+    /// Checks that these changes may be made together. The caller then makes them durable under the
+    /// next revision, and calls [`GlobalConfig::apply`].
     pub fn check(&self, changes: &[Change]) -> Result<(), ConfigError> {
         let size = |change: &Change| change.value.as_ref().map_or(0, Bytes::len);
         if let Some(large) = changes.iter().find(|change| size(change) > MAX_VALUE_BYTES) {
@@ -131,7 +132,7 @@ impl GlobalConfig {
         if changes.len() > MAX_CHANGES || bytes > MAX_CHANGED_BYTES {
             return Err(ConfigError::TooMany { count: changes.len(), bytes });
         }
-        // A little less may fit where a setting is replaced. That does not matter.
+        // A replaced value is counted twice, so slightly less may fit. That does not matter.
         let new = changes
             .iter()
             .filter(|change| change.value.is_some() && !self.items.contains_key(&change.name));
@@ -142,7 +143,7 @@ impl GlobalConfig {
         Ok(())
     }
 
-    /// Takes in changes that are durable, in their order, under the next revision.
+    /// Applies durable changes, in order, under the next revision.
     pub fn apply(&mut self, changes: Vec<Change>) {
         self.revision += 1;
         for change in changes {
@@ -165,7 +166,7 @@ impl GlobalConfig {
         {
             self.forgotten = revision;
         }
-        // What changed together is kept as a whole, or not at all.
+        // The changes of one revision are kept as a whole, or not at all.
         while self.changes.front().is_some_and(|(revision, _)| *revision <= self.forgotten) {
             self.changes.pop_front();
         }
@@ -221,14 +222,14 @@ mod tests {
         let read = first.revision();
         first.apply(vec![put("/a/1", "x"), put("/b/1", "x")]);
         first.apply(vec![gone("/a/1"), put("/a/2", "y")]);
-        // Whether a client watches from what it has read, or from the next revision.
+        // A client may watch from the revision that it read, or from the next one.
         for from in [read, read + 1] {
             assert_eq!(names(&first.since(from, "/a/").unwrap()), ["/a/1", "/a/1", "/a/2"]);
         }
         let seen = first.revision();
         assert_eq!(first.since(seen + 1, ""), Ok(Vec::new()));
 
-        // The next leader knows the settings, and not how they came about.
+        // The next leader knows the settings, but not their history.
         let items = first.below("").map(|(name, value)| (name.clone(), value.clone())).collect();
         let mut second = GlobalConfig::resume(items, seen);
         let forgotten = second.since(seen, "").unwrap_err();
@@ -273,7 +274,7 @@ mod tests {
             kept += 1;
         }
         assert!(config.bytes <= MAX_BYTES && config.bytes + 2 * MAX_VALUE_BYTES > MAX_BYTES);
-        // What is removed makes space, and may always be removed.
+        // A removal is always allowed, and frees space.
         assert_eq!(config.check(&[gone("0")]), Ok(()));
         config.apply(vec![gone("0")]);
         assert_eq!(config.check(&[put("new", &value)]), Ok(()));

@@ -2,22 +2,21 @@
 //! repeats.
 //!
 //! A window of ids is made durable before the first of them is handed out. A new leader starts
-//! behind the whole window of the leader before, because it cannot know how much of the window was
-//! used. The remainder of the window is lost, which costs nothing.
+//! after its predecessor's whole window, because it cannot know how much of it was used. The rest
+//! of that window is lost, which costs nothing.
 //!
-//! Flows in: requests, and confirmations that a window is durable. Flows out: ids, and the bound
-//! that should be made durable next. Promise: no id is ever given twice, across restarts and
-//! leaders.
+//! The inputs are requests, and confirmations that a window is durable. The outputs are ids, and
+//! the next bound to persist. No id is ever issued twice, across restarts and leaders.
 
 use esker_mutants::bug;
 use thiserror::Error;
 
-/// Ids that one durable write reserves, unless a single request wants more.
+/// How many ids one durable write reserves, unless a single request needs more.
 pub const ID_WINDOW: u64 = 1_000;
-/// The most ids that one request may draw.
+/// The maximum number of ids in one request.
 pub const MAX_IDS_PER_REQUEST: u32 = 65_536;
 
-/// Why no ids were handed out.
+/// Why no ids were allocated.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum IdError {
     #[error("{count} ids in one request: at most {MAX_IDS_PER_REQUEST} are given")]
@@ -36,20 +35,20 @@ pub struct IdAllocator {
     durable: u64,
     /// The largest request that the remainder of the window did not satisfy.
     unmet: u64,
-    /// Ids go on from here as soon as a window reaches so far.
+    /// The sequence jumps to this id as soon as a durable window reaches it.
     least: u64,
 }
 
 impl IdAllocator {
-    /// Continues behind `durable`, the bound read from the replicated state; `None` if there is
-    /// none yet. Zero is never an id.
+    /// Continues at `durable`, the bound read from the replicated state, which is `None` if there
+    /// is none yet. Zero is never an id.
     pub fn resume(durable: Option<u64>) -> Self {
         let next = durable.unwrap_or(1).max(1);
         bug!(ReuseIdWindow, next = next.saturating_sub(ID_WINDOW).max(1));
         Self { next, durable: next, unmet: 0, least: next }
     }
 
-    /// The bound to write next, when less than half a window is left or a request found too few
+    /// The next bound to persist, if less than half a window is left or a request found too few
     /// ids.
     pub fn wanted_bound(&self) -> Option<u64> {
         let from = self.next.max(self.least);
@@ -58,14 +57,15 @@ impl IdAllocator {
         (left < needed).then(|| from.saturating_add(self.unmet).saturating_add(ID_WINDOW))
     }
 
-    /// Notes that the replicated state holds `bound` now.
+    /// Records that `bound` is durable in the replicated state.
     pub fn bound_is_durable(&mut self, bound: u64) {
         self.durable = self.durable.max(bound);
         self.unmet = 0;
         self.skip();
     }
 
-    /// Has ids go on behind `last`. Returns whether they do. If not, they will when the next bound is durable.
+    /// Makes the sequence continue after `last`. Returns whether it does so already. If not, it
+    /// will once the next bound is durable.
     pub fn advance_past(&mut self, last: u64) -> bool {
         self.least = self.least.max(last.saturating_add(1));
         self.skip();
@@ -79,7 +79,7 @@ impl IdAllocator {
         assert!(self.next <= self.durable, "ids advance only within the durable window");
     }
 
-    /// Draws `count` consecutive ids (zero counts as one) and returns the last.
+    /// Allocates `count` consecutive ids, and returns the last. A count of zero counts as one.
     pub fn allocate(&mut self, count: u32) -> Result<u64, IdError> {
         let count = count.max(1);
         if count > MAX_IDS_PER_REQUEST {

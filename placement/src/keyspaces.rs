@@ -1,11 +1,12 @@
-//! The key spaces of the cluster: names for disjoint parts of the keys of API version 2.
+//! The cluster's keyspaces: named, disjoint key prefixes of API version 2.
 //!
-//! Flows in: what is durable, and requests. Flows out: what is to be made durable. The caller does
-//! that first, and then [`Keyspaces::put`] shows it. There is no I/O, and the time is an argument.
+//! The inputs are the durable keyspaces, and requests. The outputs are the keyspaces to persist.
+//! The caller persists one first, and then makes it visible with [`Keyspaces::put`]. There is no
+//! I/O, and the time is an argument.
 //!
-//! A key space is never forgotten, because its data stays where its id says. So the next id lies above
-//! the highest one, and none is used twice. An unsafe recovery skips the ids that lost members
-//! may have given. `DEFAULT`, with id 0, always exists and is always enabled.
+//! A keyspace is never forgotten, because its data stays under its id. So the next id is above the
+//! highest one, and none is used twice. An unsafe recovery skips the ids that lost members may have
+//! issued. `DEFAULT`, with id 0, always exists and is always enabled.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -14,27 +15,28 @@ use esker_rpc::proto::keyspacepb::{Claim, KeyspaceMeta, KeyspaceState};
 use prost::Message as _;
 use thiserror::Error;
 
-/// The key space that always exists.
+/// The keyspace that always exists.
 pub const DEFAULT_NAME: &str = "DEFAULT";
 pub const DEFAULT_ID: u32 = DEFAULT_KEYSPACE_ID;
-/// Key spaces of one cluster. The leader of placement has all of them in memory.
+/// The maximum number of keyspaces in a cluster. Placement's leader holds all of them in memory.
 pub const MAX_KEYSPACES: usize = 16_384;
-/// The highest id. An id has three bytes in a key, and the id after it has to fit as well, because the
-/// key space ends there.
+/// The highest id. An id takes three bytes in a key, and the next id must fit too, because it marks
+/// the end of the keyspace.
 pub const MAX_KEYSPACE_ID: u32 = (1 << 24) - 2;
-/// The keys of this id hold the data of etcd's API. No key space gets it, or a higher one.
+/// The id whose keys hold the data of etcd's API. No keyspace gets this id or a higher one.
 const RESERVED_ID: u32 = ETCD_KEYSPACE_ID;
-/// Characters of a name.
+/// The maximum length of a name.
 pub const MAX_NAME_CHARS: usize = 64;
-/// Settings of one key space, and the bytes of each of their parts.
+/// The maximum number of settings in one keyspace, and the maximum size of a setting's name or
+/// value.
 pub const MAX_SETTINGS: usize = 64;
 pub const MAX_SETTING_BYTES: usize = 1 << 10;
-/// Bytes of all key spaces with their settings.
+/// The maximum total size of all keyspaces with their settings.
 pub const MAX_BYTES: usize = 16 << 20;
-/// Bytes of what somebody who watches is sent in one message. Clients take messages of 4 MiB.
+/// The maximum size of one message to a watcher. Clients accept messages of up to 4 MiB.
 const MAX_WATCH_RESPONSE_BYTES: usize = 1 << 20;
 
-/// Why a key space was not made or changed.
+/// Why a keyspace was not created or changed.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum KeyspaceError {
     #[error("key space {what} does not exist")]
@@ -79,26 +81,26 @@ pub enum KeyspaceError {
     Precondition { name: String, setting: String },
 }
 
-/// Changes of a key space's settings. `None` removes one.
+/// Changes of a keyspace's settings. `None` removes one.
 pub type Settings = BTreeMap<String, Option<String>>;
 
-/// All key spaces, by id.
+/// All keyspaces, indexed by id and by name.
 #[derive(Debug)]
 pub struct Keyspaces {
     by_id: BTreeMap<u32, Known>,
     by_name: HashMap<String, u32>,
-    /// Free ids below it are given only on request.
+    /// Free ids below this are assigned only on explicit request.
     min_id: u32,
-    /// Of all of them.
+    /// The total size of all keyspaces.
     bytes: usize,
-    /// Counts what was put.
+    /// The number of changes so far.
     changes: u64,
 }
 
 #[derive(Debug)]
 struct Known {
     keyspace: KeyspaceMeta,
-    /// The number of its last change.
+    /// The sequence number of its last change.
     changed: u64,
 }
 
@@ -108,7 +110,8 @@ impl Default for Keyspaces {
     }
 }
 
-/// Whether stores keep other clients out of the key space's range. `DEFAULT` owns it from its first use on.
+/// Whether stores keep other clients out of the keyspace's range. `DEFAULT` owns its range from its
+/// first use on.
 pub fn owns_range(keyspace: &KeyspaceMeta) -> bool {
     keyspace.id() != DEFAULT_ID
         || matches!(keyspace.esker_claim(), Claim::Exclusive | Claim::Shared)
@@ -123,7 +126,7 @@ fn joined_claim(here: Claim, restored: Claim) -> Claim {
     }
 }
 
-/// What may follow a state, in words.
+/// Describes the transitions that are possible from a state.
 fn possible(from: KeyspaceState) -> &'static str {
     match from {
         KeyspaceState::Enabled => "disable it first",
@@ -135,7 +138,7 @@ fn possible(from: KeyspaceState) -> &'static str {
 
 fn may_follow(from: KeyspaceState, to: KeyspaceState) -> bool {
     use KeyspaceState::{Archived, Disabled, Enabled, Tombstone};
-    // The same again is no mistake: the response may have been lost.
+    // Repeating a transition is no error, because the response may have been lost.
     from == to
         || matches!(
             (from, to),
@@ -164,7 +167,7 @@ fn check_settings(settings: &HashMap<String, String>) -> Result<(), KeyspaceErro
 }
 
 impl Keyspaces {
-    /// The key spaces that are durable, and the one that always exists.
+    /// Restores the durable keyspaces, and adds the one that always exists.
     pub fn resume(stored: Vec<KeyspaceMeta>) -> Self {
         let (by_id, by_name) = (BTreeMap::new(), HashMap::new());
         let mut keyspaces = Self { by_id, by_name, min_id: 0, bytes: 0, changes: 0 };
@@ -180,57 +183,60 @@ impl Keyspaces {
         keyspaces
     }
 
-    /// The same, after a recovery that has skipped the ids below `min_id`.
+    /// Sets the lowest id for new keyspaces, after a recovery that has skipped the ids below
+    /// `min_id`.
     #[must_use]
     pub fn with_min_id(self, min_id: u32) -> Self {
         Self { min_id, ..self }
     }
 
-    /// `DEFAULT` as it is to be stored in a new cluster.
+    /// The record of `DEFAULT` for a new cluster.
     pub fn unused_default(&self) -> KeyspaceMeta {
         let known = self.get(DEFAULT_ID).expect("it always exists");
         KeyspaceMeta { esker_claim: Claim::Unused.into(), ..known.clone() }
     }
 
-    /// `DEFAULT` as an unsafe recovery is to store it, if it differs. Only the lost members may have known of its
-    /// first use, and its own keys must not pass for plain ones that bar it from its range.
+    /// The record of `DEFAULT` that an unsafe recovery must store, if it differs. Only the lost
+    /// members may have known of its first use, and its own keys must not be mistaken for plain
+    /// keys, which would bar it from its range.
     pub fn default_after_recovery(&self) -> Option<KeyspaceMeta> {
         let known = self.get(DEFAULT_ID).filter(|known| known.esker_claim() == Claim::Unused)?;
         Some(KeyspaceMeta { esker_claim: Claim::Inherited.into(), ..known.clone() })
     }
 
-    /// The least id of the next new key space.
+    /// The lowest id that the next new keyspace may get.
     pub fn next_id(&self) -> u32 {
         self.by_id.last_key_value().map_or(DEFAULT_ID, |(id, _)| id + 1).max(self.min_id)
     }
 
-    /// The key space with this id.
+    /// The keyspace with this id.
     pub fn get(&self, id: u32) -> Option<&KeyspaceMeta> {
         self.by_id.get(&id).map(|known| &known.keyspace)
     }
 
-    /// The key space with this name.
+    /// The keyspace with this name.
     pub fn named(&self, name: &str) -> Option<&KeyspaceMeta> {
         self.get(*self.by_name.get(name)?)
     }
 
-    /// As [`Keyspaces::get`], with the error if there is none.
+    /// Like [`Keyspaces::get`], but returns an error if there is none.
     pub fn find(&self, id: u32) -> Result<&KeyspaceMeta, KeyspaceError> {
         self.get(id).ok_or_else(|| KeyspaceError::Unknown { what: id.to_string() })
     }
 
-    /// As [`Keyspaces::named`], with the error if there is none.
+    /// Like [`Keyspaces::named`], but returns an error if there is none.
     pub fn find_named(&self, name: &str) -> Result<&KeyspaceMeta, KeyspaceError> {
         self.named(name).ok_or_else(|| KeyspaceError::Unknown { what: name.to_owned() })
     }
 
-    /// The key spaces from this id on, by id.
+    /// The keyspaces from this id on, in id order.
     pub fn from(&self, id: u32) -> impl Iterator<Item = &KeyspaceMeta> {
         self.by_id.range(id..).map(|(_, known)| &known.keyspace)
     }
 
-    /// The key spaces that have changed after so many changes, in this order, and how many changes are sent then.
-    /// There may be more, so the caller asks until there are none.
+    /// A batch of the keyspaces that changed after change number `changes`, oldest first, and the
+    /// number of the last change in it. There may be more, so the caller repeats until a batch is
+    /// empty.
     pub fn since(&self, changes: u64) -> (u64, Vec<KeyspaceMeta>) {
         let mut changed: Vec<_> =
             self.by_id.values().filter(|known| known.changed > changes).collect();
@@ -247,14 +253,14 @@ impl Keyspaces {
         (seen, batch)
     }
 
-    /// Checks that there is capacity for a key space as it is to be stored.
+    /// Checks that storing this keyspace stays within the size limit.
     fn check_capacity(&self, new: KeyspaceMeta) -> Result<KeyspaceMeta, KeyspaceError> {
         let known = new.id.and_then(|id| self.get(id)).map_or(0, KeyspaceMeta::encoded_len);
         let grows = new.encoded_len().saturating_sub(known);
         if grows > 0 && self.bytes + grows > MAX_BYTES { Err(KeyspaceError::Full) } else { Ok(new) }
     }
 
-    /// Checks that an id was skipped, and is still free.
+    /// Checks that a recovery skipped this id, and that it is still free.
     fn check_skipped(&self, id: u64) -> Result<u32, KeyspaceError> {
         let skipped = u32::try_from(id).ok().filter(|id| *id < self.min_id.min(RESERVED_ID));
         let id = skipped.ok_or(KeyspaceError::IdNotSkipped { id })?;
@@ -264,8 +270,8 @@ impl Keyspaces {
         }
     }
 
-    /// A new key space, as it is to be stored. With `id`, it is one that a recovery has lost, and gets its
-    /// data back.
+    /// Validates a new keyspace, and returns its record. An explicit `id` recreates a keyspace that
+    /// a recovery lost, which then gets its data back.
     pub fn check_create(
         &self,
         name: &str,
@@ -293,11 +299,12 @@ impl Keyspaces {
         })
     }
 
-    /// Those key spaces of a backup that are to be stored, with their ids. One that exists under the same name and
-    /// id stays as it is, but for `DEFAULT`, which gets the settings that it lacks and the backup's claim.
+    /// The records to store for a backup's keyspaces, which keep their ids. A keyspace that already
+    /// exists with the same name and id is unchanged, except `DEFAULT`, which gains its missing
+    /// settings and the backup's claim.
     ///
     /// # Errors
-    /// Why none is to be stored, for the user.
+    /// A message for the user. Nothing may then be stored.
     pub fn check_restore(&self, restored: Vec<KeyspaceMeta>) -> Result<Vec<KeyspaceMeta>, String> {
         let mut all = Keyspaces::resume(self.from(DEFAULT_ID).cloned().collect());
         let mut changed = Vec::new();
@@ -338,7 +345,8 @@ impl Keyspaces {
         Ok(changed)
     }
 
-    /// A key space in another state, as it is to be stored. `None` if it is in that state.
+    /// Validates a change of a keyspace's state, and returns the new record. `None` if it is
+    /// already in that state.
     pub fn check_state(
         &self,
         id: u32,
@@ -364,8 +372,8 @@ impl Keyspaces {
         Ok(Some(KeyspaceMeta { state: state.into(), state_changed_at: now_s, ..known.clone() }))
     }
 
-    /// A key space with other settings, as it is to be stored. Each of `expected` must be as it says
-    /// before the change: this value, or `None` for a setting that is not there.
+    /// Validates a change of a keyspace's settings, and returns the new record. `expected` is a
+    /// precondition: each listed setting must have that value, or be absent if it is `None`.
     pub fn check_settings(
         &self,
         name: &str,
@@ -389,7 +397,7 @@ impl Keyspaces {
         self.check_capacity(keyspace)
     }
 
-    /// Takes in a key space that is durable.
+    /// Applies a keyspace that has been made durable.
     pub fn put(&mut self, keyspace: KeyspaceMeta) {
         let id = keyspace.id.unwrap_or(DEFAULT_ID);
         self.changes += 1;
@@ -557,7 +565,7 @@ mod tests {
             .expect("a refusal");
         assert_eq!(refused, KeyspaceError::Full);
         assert!(keyspaces.bytes <= MAX_BYTES && keyspaces.bytes + (128 << 10) > MAX_BYTES);
-        // To have less is always possible, and makes space.
+        // Shrinking is always allowed, and frees space.
         let fewer = large(MAX_SETTINGS).into_keys().map(|name| (name, None)).collect();
         let changed = keyspaces.check_settings("k0", fewer, &Settings::new()).unwrap();
         keyspaces.put(changed);

@@ -1,12 +1,13 @@
 //! The leader state: everything that placement's leader holds during one term.
 //!
-//! [`term`] begins it: it loads the durable state and secures fresh windows before anything is served.
-//! Then it keeps the windows ahead, runs the schedulers, and ends the leader term. A [`LeaderState`]
-//! is what the services work with in between. It belongs to one Raft term and is never revived.
+//! [`term`] starts a term: it loads the durable state and secures fresh windows before anything is
+//! served. It then keeps the windows ahead, runs the schedulers, and finally ends the term. In
+//! between, the services work with a [`LeaderState`]. That belongs to one Raft term, and is never
+//! reused.
 //!
-//! The rule for everything that is handed out: first read from memory, then check that
-//! [`ReplicatedState::lease`] still names this very term, then respond. If it does, no other member
-//! could have served anything newer at that moment.
+//! Every response follows one rule: first read from memory, then check that
+//! [`ReplicatedState::lease`] still names this very term, and only then respond. If it does, no
+//! other member could have served anything newer at that moment.
 
 mod clocks;
 mod gauges;
@@ -54,12 +55,12 @@ use crate::state::{Fact, ReplicatedState, ServiceSafePoint};
 use crate::tso::clock_guard::{ClockGuard, Reading};
 use crate::tso::oracle::{TimestampError, TimestampOracle};
 
-/// How long a request waits for a window, a lease or a new leader. Less than the two seconds after
-/// which published clients give up an attempt.
+/// How long a request waits for a window, a lease or a new leader. It is less than the two seconds
+/// after which published clients give up an attempt.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_millis(1_500);
-/// How often a missing lease is looked for again, because its return is not announced.
+/// How often a missing lease is polled, because its return is not announced.
 const LEASE_POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// How soon there are timestamps again when those of this moment are used up.
+/// The delay before a retry when the timestamps of the current moment are exhausted.
 const TIMESTAMP_RETRY_DELAY: Duration = Duration::from_millis(1);
 
 static TIMESTAMPS: LazyLock<Counter> =
@@ -81,20 +82,21 @@ pub enum LeaderError {
     Timestamps(TimestampError),
 }
 
-/// Why nothing was drawn.
+/// Why an allocation failed.
 enum AllocFailure {
-    /// The remainder of the next window, which is being written.
+    /// The window is used up, and the next one is being written.
     Window,
-    /// Time. It comes by itself.
+    /// The timestamps are too far ahead of the time, so the request must wait.
     Time,
-    /// It cannot be had.
+    /// The request can never succeed.
     Never(LeaderError),
 }
 
-/// Stores without a record whose heartbeats are noted: more than a cluster has.
+/// How many stores without a record have their heartbeats tracked. It is more than a cluster has.
 const MAX_MISSED_STORES: usize = 4_096;
 
-/// The two sequences. They share a lock, because both only count.
+/// The timestamp and id sequences. They share a lock, because both hold it only for a little
+/// arithmetic.
 pub(crate) struct Counters {
     pub(crate) timestamps: TimestampOracle,
     pub(crate) clock_guard: ClockGuard,
@@ -104,26 +106,26 @@ pub(crate) struct Counters {
 /// Durable facts other than stores and windows, as they were last written.
 #[derive(Debug, Default)]
 pub struct Facts {
-    /// The point that stores collect up to. Only the GC worker moves it.
+    /// The point up to which stores collect garbage. Only the GC worker moves it.
     pub gc_safe_point: u64,
-    /// The point that clients have asked for.
+    /// The safe point that clients have requested.
     pub gc_requested: u64,
     pub services: HashMap<Vec<u8>, ServiceSafePoint>,
     pub chosen: ChosenReplicas,
     pub tuning: Tuning,
-    /// What tools have set of rules. Without any layer, all rules were set by command.
+    /// The rules in the form that PD's tools set. If there is no layer, all rules are native.
     pub layers: Layers,
     pub external_timestamp: u64,
     pub keyspaces: Keyspaces,
     pub global_config: GlobalConfig,
     pub backup: BackupState,
-    /// Counts changes of the key spaces and of the settings, for those who watch them.
+    /// Counts changes of the keyspaces and the settings, to wake their watchers.
     pub changes: watch::Sender<u64>,
 }
 
-/// One leader term.
+/// The state of one leader term.
 pub struct LeaderState {
-    /// Itself, for the changes that go on without their callers.
+    /// A reference to itself, for changes that continue after their callers are gone.
     me: Weak<LeaderState>,
     pub term: u64,
     pub cluster_id: u64,
@@ -131,33 +133,35 @@ pub struct LeaderState {
     pub clock: Arc<dyn Clock>,
     /// When this leader began to listen for stores.
     began: Time,
-    /// When stores without a record last sent a heartbeat. At most [`MAX_MISSED_STORES`].
+    /// When each store without a record last sent a heartbeat. At most [`MAX_MISSED_STORES`].
     missed_stores: Mutex<HashMap<StoreId, Time>>,
     pub(crate) counters: Mutex<Counters>,
     timekeeper: Mutex<clocks::Timekeeper>,
     /// Counts the windows that became durable.
     pub(crate) windows: watch::Sender<u64>,
     pub(crate) window_wanted: Notify,
-    /// The cluster map. Never held across an await.
+    /// The cluster map. The lock is never held across an await.
     pub cluster: RwLock<Cluster>,
-    /// Counts the reports taken in. Lookups in a gap wait for the next one.
+    /// Counts the changes of the map. Lookups in a gap wait for the next one.
     heard: watch::Sender<u64>,
     bootstrapped: AtomicBool,
     /// A copy of the setting `lease-reads`, so that timestamps never wait for the cluster map's lock.
     pub(crate) lease_reads: AtomicBool,
-    /// Read under the lock, and changed in a [`WriteGuard`].
+    /// The durable facts. They are read under the lock, and changed through a [`WriteGuard`].
     pub facts: Arc<tokio::sync::Mutex<Facts>>,
-    /// The same for the pairs of etcd's protocol.
+    /// The pairs of etcd's protocol. They are read under the lock, and changed through a
+    /// [`WriteGuard`].
     pub etcd: Arc<tokio::sync::Mutex<EtcdPairs>>,
-    /// Held by the task that has key spaces split, because others would ask for the same splits.
+    /// Held by the task that splits regions at keyspace boundaries, because other tasks would
+    /// request the same splits.
     pub splitting: tokio::sync::Mutex<()>,
     pub(crate) gc: GcState,
-    /// What the cluster version allows.
+    /// The features that the cluster version allows.
     pub features: FeatureGate,
     pub(crate) upgrade: UpgradeState,
     pub(crate) ownership: OwnershipState,
     streams: Mutex<HashMap<StoreId, CommandStream>>,
-    /// When the stream of a store closed, until it opens another.
+    /// When each store's stream closed. The entry is removed when the store opens another.
     disconnected: Mutex<HashMap<StoreId, tokio::time::Instant>>,
     ended: watch::Sender<bool>,
 }
@@ -169,7 +173,7 @@ impl LeaderState {
         !*self.ended.borrow() && self.state.lease() == Some(self.term)
     }
 
-    /// Waits a moment for a lease that is late. Fails when the leader term is over.
+    /// Waits briefly for a lease that is late. Fails when the leader term is over.
     pub async fn current(&self) -> Result<(), LeaderError> {
         let deadline = tokio::time::Instant::now() + REQUEST_TIMEOUT;
         while !self.is_current() {
@@ -205,13 +209,13 @@ impl LeaderState {
         let _ = self.ended.subscribe().wait_for(|ended| *ended).await;
     }
 
-    /// Draws `count` timestamps and returns the last.
+    /// Allocates `count` timestamps, and returns the last.
     pub async fn timestamps(&self, count: u32) -> Result<Timestamp, LeaderError> {
         Ok(self.timestamps_for(&[count]).await?[0])
     }
 
-    /// Draws timestamps for several requests, in their order. Returns the last of each. So many requests
-    /// cost one check of the clocks, and one confirmation.
+    /// Allocates timestamps for several requests, in order, and returns the last of each. The whole
+    /// batch costs one reading of the clocks, and one confirmation.
     pub async fn timestamps_for(&self, counts: &[u32]) -> Result<Vec<Timestamp>, LeaderError> {
         let mut given = Vec::with_capacity(counts.len());
         self.draw(|counters| {
@@ -232,19 +236,19 @@ impl LeaderState {
         Ok(given)
     }
 
-    /// The time that timestamps have now, in milliseconds since 1970. It may differ from the clock: see
-    /// [`crate::tso::clock_guard`].
+    /// The current physical time of timestamps, in milliseconds since 1970. It may differ from the
+    /// wall clock: see [`crate::tso::clock_guard`].
     pub fn time_ms(&self) -> u64 {
         self.counters.lock().clock_guard.time(Reading::of(&*self.clock))
     }
 
-    /// The same in seconds. Whatever runs out after a while is measured by it, so a clock that jumps ends nothing
-    /// early.
+    /// The current physical time of timestamps, in seconds. Expiry is measured by it, so a jump of
+    /// the clock ends nothing early.
     pub fn time_s(&self) -> i64 {
         i64::try_from(self.time_ms() / 1_000).unwrap_or(i64::MAX)
     }
 
-    /// Draws `count` consecutive ids and returns the last.
+    /// Allocates `count` consecutive ids, and returns the last.
     pub async fn ids(&self, count: u32) -> Result<u64, LeaderError> {
         self.draw(|counters| {
             counters.ids.allocate(count).map_err(|error| match error {
@@ -255,8 +259,8 @@ impl LeaderState {
         .await
     }
 
-    /// Draws from the counters, and checks the lease before it returns the result. Waits for what is
-    /// missing for a moment.
+    /// Allocates from the counters, and checks the lease before it returns the result. If a window
+    /// or more time is needed, it waits briefly.
     async fn draw<T>(
         &self,
         mut take: impl FnMut(&mut Counters) -> Result<T, AllocFailure>,
@@ -291,7 +295,7 @@ impl LeaderState {
         }
     }
 
-    /// An id for a new replica, if one is at hand.
+    /// An id for a new replica, if one is available without waiting.
     pub fn fresh_peer(&self) -> Option<PeerId> {
         match self.counters.lock().ids.allocate(1) {
             Ok(id) => Some(PeerId(id)),
@@ -307,13 +311,13 @@ impl LeaderState {
         self.counters.lock().ids.may_have_allocated(id)
     }
 
-    /// Whether a store with this id may exist without a record: the id may have been given, and ids were skipped, as
-    /// a member does that goes on alone.
+    /// Whether a store with this id may exist without a record. That requires that the id may have
+    /// been allocated, and that ids were skipped, as they are when a member recovers alone.
     pub(crate) fn may_have_missed(&self, store: StoreId) -> bool {
         self.may_have_allocated(store.0) && self.may_have_allocated(crate::state::LOST_WINDOW_IDS)
     }
 
-    /// Notes a heartbeat of a store that has no record.
+    /// Records a heartbeat from a store that has no record.
     pub(crate) fn heard_of_unknown(&self, store: StoreId, now: Time) {
         let may_exist = self.may_have_missed(store);
         let mut missed = self.missed_stores.lock();
@@ -322,7 +326,7 @@ impl LeaderState {
         }
     }
 
-    /// For how many milliseconds a store that has no record has been silent.
+    /// How long a store that has no record has been silent, in milliseconds.
     pub(crate) fn silence_of_unknown(&self, store: StoreId, now: Time) -> u64 {
         now.millis_since(self.missed_stores.lock().get(&store).copied().unwrap_or(self.began))
     }
@@ -336,8 +340,8 @@ impl LeaderState {
         self.bootstrapped.store(true, Ordering::Release);
     }
 
-    /// Makes it durable how many replicas operators have chosen for regions, if that has changed. Those
-    /// who chose hear that it is done only after this. So no later leader undoes it.
+    /// Persists users' overrides of replica counts, if they have changed. A user is told of success
+    /// only after this, so no later leader undoes the change.
     pub async fn save_chosen(&self) -> Result<(), LeaderError> {
         let facts = self.lock_facts().await;
         let chosen = {
@@ -352,8 +356,8 @@ impl LeaderState {
         Ok(())
     }
 
-    /// Makes it durable what users have decided of the schedulers, and which stores are slow, if that has
-    /// changed. A user hears that it is done only after this.
+    /// Persists users' scheduling decisions and the slow-store marks, if they have changed. A user
+    /// is told of success only after this.
     pub async fn save_tuning(&self) -> Result<(), LeaderError> {
         let facts = self.lock_facts().await;
         let tuning = {
@@ -374,7 +378,7 @@ impl LeaderState {
         self.heard.send_modify(|count| *count += 1);
     }
 
-    /// Counts changes of the map.
+    /// A receiver that is notified of every change of the map.
     pub fn map_changes(&self) -> watch::Receiver<u64> {
         self.heard.subscribe()
     }
@@ -384,15 +388,16 @@ impl LeaderState {
         let replaced = self.streams.lock().insert(store, stream);
         self.disconnected.lock().remove(&store);
         debug!(%store, again = replaced.is_some(), "a store reports its regions");
-        // The end of the leader term clears the streams once. A stream that connects in that moment
-        // must not stay.
+        // The end of the leader term clears the streams only once, so remove a stream that
+        // connected at that moment.
         if *self.ended.borrow() {
             self.streams.lock().clear();
         }
     }
 
-    /// As [`LeaderState::connect`], but only if `store` has no open stream. Another stream may have sent a
-    /// report in the store's name and closed, and must not leave the store without commands.
+    /// Like [`LeaderState::connect`], but only if `store` has no open stream. Another stream may
+    /// have sent a report in the store's name and then closed, which must not leave the store
+    /// without commands.
     pub fn stay_connected(&self, store: StoreId, stream: &CommandStream) {
         let is_open = |known: &CommandStream| !known.is_closed();
         if !self.streams.lock().get(&store).is_some_and(is_open) {
@@ -400,7 +405,7 @@ impl LeaderState {
         }
     }
 
-    /// Forgets a stream that closed, unless a newer stream took its place.
+    /// Forgets a closed stream, unless a newer stream has replaced it.
     pub fn disconnect(&self, store: StoreId, stream: &CommandStream) {
         let mut streams = self.streams.lock();
         if streams.get(&store).is_some_and(|known| known.same_channel(stream)) {
@@ -414,8 +419,9 @@ impl LeaderState {
         self.disconnected.lock().get(&store).is_some_and(|since| since.elapsed() < period)
     }
 
-    /// Asks the leader of a region to split it at keys, or without any in the middle. As with
-    /// [`LeaderState::send_commands`], the command may be lost, so the caller examines the map and asks again.
+    /// Asks a region's leader to split it at `keys`, or in the middle if there are none. As with
+    /// [`LeaderState::send_commands`], the command may be lost, so the caller checks the map and
+    /// asks again.
     pub fn ask_split(&self, report: &RegionReport, keys: Vec<Bytes>) {
         let RegionReport { region, leader, .. } = report;
         let action = if keys.is_empty() { Action::Halve } else { Action::Split(keys) };
@@ -427,8 +433,8 @@ impl LeaderState {
         }]);
     }
 
-    /// Sends commands to the leaders they are for. A command that cannot be sent is dropped. The
-    /// next report of its region causes it again.
+    /// Sends commands to their regions' leaders. A command that cannot be sent is dropped, and the
+    /// region's next report produces it again.
     pub fn send_commands(&self, commands: impl IntoIterator<Item = SchedulingCommand>) {
         let streams = self.streams.lock();
         for command in commands {
@@ -463,7 +469,7 @@ mod tests {
 
     const TERM: u64 = 5;
 
-    /// A member of a group, as it is when its lease is examined.
+    /// A mock group member, whose lease the test controls.
     struct Member {
         lease: Mutex<Option<u64>>,
         written: Mutex<Vec<StateWrite>>,
@@ -474,7 +480,7 @@ mod tests {
             Arc::new(Member { lease: Mutex::new(Some(TERM)), written: Mutex::default() })
         }
 
-        /// What was written since the last time.
+        /// The writes since the last call.
         fn take_written(&self) -> Pairs {
             let pair = |write: StateWrite| match write {
                 StateWrite::Put { key, value } => (key, value),
@@ -527,7 +533,7 @@ mod tests {
         }
     }
 
-    /// A leader state with windows that are durable.
+    /// A leader state whose windows are durable.
     fn leader_state(state: Arc<Member>) -> Arc<LeaderState> {
         let clock = Arc::new(SystemClock::new());
         let mut timestamps = TimestampOracle::resume(None);
@@ -627,7 +633,7 @@ mod tests {
         assert_eq!(rules::set_voters(&leader_state, "5").await.expect("it leads"), None);
         let durable = DurableState::decode(state.take_written()).expect("it was written just now");
         assert_eq!(durable.max_replicas, Some(5));
-        // The next leader's clock began at another time, and its wall clock goes on.
+        // The next leader's monotonic clock has another origin, while the wall clock continues.
         let later = Time::from_millis(7);
         let tuning = convert::tuning(durable.tuning, later, wall_ms + 20_000);
         let is_paused = |scheduler, after| tuning.is_paused(scheduler, later.plus_millis(after));

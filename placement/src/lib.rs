@@ -1,38 +1,38 @@
-//! The placement driver: it decides where Esker's data is placed, and hands out the cluster's ids
-//! and timestamps.
+//! The placement driver: decides where Esker's data is placed, and issues the cluster's ids and
+//! timestamps.
 //!
-//! **What flows in**: heartbeats of stores and of regions' leaders, lookups and requests of clients
-//! over gRPC and HTTP, and the outcome of its own group's elections. **What flows out**: responses,
-//! commands for regions' leaders, and writes to its own replicated key space. It never touches user
-//! data.
+//! **Inputs:** heartbeats of stores and of region leaders, clients' lookups and requests over gRPC
+//! and HTTP, and the elections of its own Raft group. **Outputs:** responses, commands for region
+//! leaders, and writes to its own replicated key space. It never touches user data.
 //!
-//! **What it promises**
+//! **Guarantees**
 //!
-//! - Ids never repeat and timestamps never go back, across leaders, restarts and clock steps: [`ids`],
-//!   [`tso::oracle`]. One clock that jumps ahead does not take them along: [`tso::clock_guard`].
+//! - Ids never repeat and timestamps never go back, across leaders, restarts and clock steps:
+//!   [`ids`], [`tso::oracle`]. One clock that jumps ahead does not drag timestamps with it:
+//!   [`tso::clock_guard`].
 //! - A deposed leader serves nothing. Every response is given under a lease of the very term whose
 //!   state it comes from ([`leader`]).
 //! - The cluster version never goes back, and advances only when every node supports it: `server/upgrade.rs`.
 //! - A region is never left with fewer live voters than before: [`schedule`].
 //!
-//! **What it does not rely on.** The map from keys to regions is made of what the regions' leaders report. The
-//! stores own that truth, and a new leader learns it from their heartbeats. Until the leader of a region has
-//! reported, clients are served what the last leader of placement knew of it, for half a minute at most. Where
-//! nothing is known, as after the bootstrap, a lookup waits for a moment and returns an error that clients retry,
-//! never a guess.
+//! **The region map is not authoritative.** It is built from the reports of region leaders. The
+//! stores own the truth, and a new leader learns it from their heartbeats. Until a region's leader
+//! has reported, clients are served what the previous placement leader knew, for at most half a
+//! minute. If nothing is known, as after the bootstrap, a lookup waits briefly and then returns an
+//! error that clients retry. It never guesses.
 //!
 //! The modules, from the inside out:
 //!
-//! | module | what is in it | I/O |
+//! | module | contents | I/O |
 //! |---|---|---|
-//! | [`map`], [`rules`], [`operator`], [`schedule`], [`cluster`] | the cluster as known, what it is to be like, and what to do about it | none, the time is an argument |
+//! | [`map`], [`rules`], [`operator`], [`schedule`], [`cluster`] | the cluster's known state, its desired state, and the changes between them | none, the time is an argument |
 //! | [`ids`], [`tso::oracle`] | sequences with a durable window | none |
-//! | [`tso::clock_guard`] | how time goes on in timestamps, whatever the clocks do | none |
+//! | [`tso::clock_guard`] | the physical time of timestamps, despite faulty clocks | none |
 //! | [`time`] | the cluster's time, by which raw values expire | none |
-//! | [`keyspaces`], [`global_config`], [`etcd`] | the key spaces, and the settings and pairs that clients share | none |
+//! | [`keyspaces`], [`global_config`], [`etcd`] | the keyspaces, and the settings and pairs that clients share | none |
 //! | [`gc`] | how far automatic garbage collection may go, and when | none |
 //! | [`backup`] | the last backup, unfinished restores, deleted ranges and holds on merges | none |
-//! | [`state`] | what is durable, and the key space that it is in | behind a trait |
+//! | [`state`] | the durable state, and the replicated key space that holds it | behind a trait |
 //! | [`leader`] | one leader term: loads, keeps windows, schedules, ends | yes |
 //! | [`server`] | gRPC and HTTP | yes |
 

@@ -1,11 +1,11 @@
-//! The cluster map: which stores exist and their states, which region holds which keys and which peer
-//! leads it, and how much it is read and written.
+//! The cluster map: the stores and their states, and each region's keys, leader, and read and write
+//! load.
 //!
-//! Flows in: what stores and leaders report, and the time. Flows out: lookups, and the view that the
-//! schedulers decide on. Stores are durable, and the caller writes them to the replicated state first. Of
-//! the regions the stores own the truth, and a new leader of the placement driver learns it from their
-//! heartbeats within one round. Until then it serves clients from what the leader before it knew: see
-//! [`RegionCache`].
+//! The inputs are the reports of stores and leaders, and the time. The outputs are lookups, and the
+//! view on which the schedulers decide. Stores are durable: the caller writes them to the
+//! replicated state first. For regions, the stores own the truth, and a new placement leader learns
+//! it from one round of their heartbeats. Until then it serves clients from what its predecessor
+//! knew: see [`RegionCache`].
 
 pub mod bounds;
 mod conflicts;

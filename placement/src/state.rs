@@ -1,13 +1,13 @@
-//! The durable state of the placement driver: a few plain keys in a replicated key space, and the
-//! values under them.
+//! The durable state of the placement driver: the keys that it stores in its replicated keyspace,
+//! and the encoding of their values.
 //!
-//! Durable are the cluster's id and version, whether it is bootstrapped, the stores, the bounds of the windows of
-//! ids and timestamps, the GC safe points, the rules for replicas, how many replicas operators have chosen for some
-//! regions, what users have decided of the schedulers, the key spaces, the settings and pairs that clients
-//! share, and the state of [`crate::backup`].
+//! The state consists of the cluster's id and version, the bootstrap flag, the stores, the upper
+//! bounds of the id and timestamp windows, the GC safe points, the placement rules, the replica
+//! counts that users have set for individual regions, the scheduler settings, the keyspaces, the
+//! configuration and key-value pairs that clients share, and the state of [`crate::backup`].
 //!
-//! Heartbeats are not durable. Of the regions there are [`records`], on which nothing depends: see
-//! [`crate::map`].
+//! Heartbeats are not persisted. Regions are persisted only as [`records`], which are routing hints
+//! that correctness does not depend on. See [`crate::map`].
 
 pub mod records;
 
@@ -22,14 +22,14 @@ use tokio::sync::watch;
 use crate::backup::BackupState;
 use crate::keyspaces::{Keyspaces, MAX_KEYSPACES};
 
-/// One change of the replicated key space.
+/// A write to the replicated keyspace.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StateWrite {
     Put { key: Vec<u8>, value: Vec<u8> },
     Delete { key: Vec<u8> },
 }
 
-/// Which member leads the placement driver, as this member knows it.
+/// This member's view of who leads the placement driver.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Leadership {
     pub term: u64,
@@ -46,13 +46,13 @@ pub struct MemberInfo {
     pub address: String,
 }
 
-/// Why the replicated key space did not carry out a request.
+/// An error from the replicated keyspace.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum StateError {
-    /// The write was not done and never will be.
+    /// The write was not applied and never will be.
     #[error("this member does not lead the placement driver{}", named(*leader))]
     NotLeader { leader: Option<MemberId> },
-    /// The write may have been done, or may still be.
+    /// The write may have been applied, or may be applied later.
     #[error("the outcome of a write to the placement driver's state is unknown")]
     Unknown,
 }
@@ -64,8 +64,8 @@ fn named(leader: Option<MemberId>) -> String {
 /// Pairs of keys and values, in key order.
 pub type Pairs = Vec<(Vec<u8>, Vec<u8>)>;
 
-/// The replicated key space in which the placement driver keeps its state. It is implemented over a
-/// raftstore of one region that is never split.
+/// The replicated keyspace in which the placement driver keeps its state. It is implemented by a
+/// raftstore with a single region that never splits.
 pub trait ReplicatedState: Send + Sync + 'static {
     /// Writes atomically. Succeeds only when the entry was proposed *and* committed by this member
     /// as leader in exactly `term`. A deposed leader's write must not succeed, because its window
@@ -80,41 +80,44 @@ pub trait ReplicatedState: Send + Sync + 'static {
     /// acknowledged, by any member, before the call.
     fn scan(&self, prefix: Vec<u8>) -> BoxFuture<'static, Result<Pairs, StateError>>;
 
-    /// What this member has applied, however old. Works on any member, and without the others. For
-    /// facts that never change after they were written.
+    /// Reads the keys with `prefix` from this member's applied state, which may be arbitrarily
+    /// stale. It works on any member and needs no quorum. Use it for facts that never change once
+    /// they are written.
     fn scan_stale(&self, prefix: Vec<u8>) -> BoxFuture<'static, Result<Pairs, StateError>>;
 
-    /// Which member leads, and every change of that. The term in it is the one to pass to
-    /// [`ReplicatedState::write`].
+    /// Returns a watch of the current leader. Pass its term to [`ReplicatedState::write`].
     fn leadership(&self) -> watch::Receiver<Leadership>;
 
-    /// Notes that a request was for this cluster, which is not zero. A member that is not part of a
-    /// group yet may make use of that.
+    /// Records that a request arrived for the given cluster id, which is never zero. A member that
+    /// has not joined a group yet can learn from this that the cluster already exists.
     fn heard_of_cluster(&self, _cluster: u64) {}
 
-    /// This member's own id. A member that is replaced has another id from then on.
+    /// This member's id. The replacement of a member gets a new id.
     fn me(&self) -> MemberId;
 
-    /// All members of the group, including this one, as this member knows them now. A member that
-    /// is replaced has another id and address from then on.
+    /// This member's current view of the group's members, including itself. The replacement of a
+    /// member has a new id and a new address.
     fn members(&self) -> Vec<MemberInfo>;
 
-    /// The term in which this member leads *and* holds a lease at this moment, so that no other
-    /// member has become leader unless a clock stood still. Called for everything that is handed out, so it must be
-    /// cheap. It returns the term, because a member that was deposed and elected again in between
-    /// has a lease, too, but its state from the earlier term is void.
+    /// Returns this member's term if it is the leader *and* holds a valid lease right now. The
+    /// lease guarantees that no other member has become leader, unless a clock stopped. This is
+    /// called for every id and timestamp that is handed out, so it must be cheap. It returns the
+    /// term because a member that was deposed and re-elected also has a lease, but its state from
+    /// the earlier term is invalid.
     fn lease(&self) -> Option<u64>;
 
-    /// Whether this member led in `term` when the call began, by the word of a majority. If
-    /// `trusts_lease`, its lease is enough.
+    /// Whether a quorum confirms that this member was the leader in `term` when the call began. If
+    /// `trusts_lease` is set, a valid lease is enough.
     fn confirm(&self, term: u64, trusts_lease: bool) -> BoxFuture<'static, bool>;
 
-    /// Asks another member to lead. Called when this one leads and has had no lease for long. A leader that
-    /// has asked another member to take over gets no lease any more, also if that command was lost.
+    /// Transfers leadership to another member. It is called when this member is the leader but has
+    /// had no lease for a long time. That happens because a leader that has started a transfer
+    /// never regains its lease, even if the transfer message was lost.
     fn transfer_leadership(&self) -> BoxFuture<'static, ()>;
 
-    /// Makes releases below the cluster version's floor refuse this member's directory. Returns whether
-    /// that is durable. A state without a directory has nothing to seal.
+    /// Marks this member's data directory so that releases below the cluster version's floor refuse
+    /// to open it. Returns whether the mark is durable. An implementation without a directory has
+    /// nothing to seal.
     fn seal(&self, _floor: ClusterVersion) -> bool {
         true
     }
@@ -122,11 +125,11 @@ pub trait ReplicatedState: Send + Sync + 'static {
 
 /// The first byte of every value.
 const FORMAT: u8 = 1;
-/// The first byte of [`Versions`]. Release 0.1.0 ignores keys that it does not know, but stops at a format that it
-/// does not know. So it never leads placement once the floor has risen.
+/// The first byte of an encoded [`Versions`]. Release 0.1.0 ignores unknown keys but stops at an
+/// unknown format, so this byte keeps it from leading placement once the floor has been raised.
 const VERSIONS_FORMAT: u8 = 2;
 
-/// All keys begin with this, so that the key space has space for other uses.
+/// The prefix of all keys. It leaves the rest of the keyspace free for other uses.
 pub const PREFIX: &[u8] = b"pd/";
 const CLUSTER_ID: &[u8] = b"pd/cluster_id";
 const VERSIONS: &[u8] = b"pd/cluster_version";
@@ -137,31 +140,35 @@ const MAX_REPLICAS: &[u8] = b"pd/max_replicas";
 const CHOSEN_REPLICAS: &[u8] = b"pd/chosen_replicas";
 const TUNING: &[u8] = b"pd/tuning";
 const GC_SAFE_POINT: &[u8] = b"pd/gc/safe_point";
-/// What clients have asked for. Earlier releases ignore it, and so act on nothing whose locks are unresolved.
+/// The safe point that clients have requested. Earlier releases ignore this key, so they never
+/// collect up to a point whose locks are still unresolved.
 const GC_REQUESTED: &[u8] = b"pd/gc/requested";
-/// No version is older than this. A cluster without it is older than automatic collection.
+/// A lower bound on the timestamps of all MVCC versions. The key is absent in a cluster that
+/// predates automatic GC.
 const GC_HISTORY_START: &[u8] = b"pd/gc/history_start";
-/// The time, in milliseconds, before which automatic collection does not run.
+/// The time, in milliseconds, until which automatic GC is paused.
 const GC_PAUSED_UNTIL: &[u8] = b"pd/gc/paused_until";
 const GC_SERVICE: &[u8] = b"pd/gc/service/";
 const STORE: &[u8] = b"pd/store/";
-/// What operators have set of a store. A release that does not know it leaves it as it is.
+/// The settings that users have made for a store. A release that does not know this key leaves it
+/// unchanged.
 const STORE_SETTINGS: &[u8] = b"pd/store_settings/";
 const RULES: &[u8] = b"pd/rules";
 const EXTERNAL_TIMESTAMP: &[u8] = b"pd/external_timestamp";
 const KEYSPACE: &[u8] = b"pd/keyspace/";
-/// Lower ids may belong to key spaces that only lost members knew.
+/// The lowest id for a new keyspace. Lower ids may belong to keyspaces that only lost members knew
+/// about.
 const MIN_KEYSPACE_ID: &[u8] = b"pd/min_keyspace_id";
 const CONFIG_REVISION: &[u8] = b"pd/global_config/revision";
 const CONFIG_ITEM: &[u8] = b"pd/global_config/item/";
 const ETCD_PAIR: &[u8] = b"pd/etcd/";
 const BACKUP: &[u8] = b"pd/backup";
 
-/// The prefix under which the cluster's id alone is found.
+/// A prefix that matches only the key of the cluster id.
 pub const CLUSTER_ID_PREFIX: &[u8] = CLUSTER_ID;
 
-/// A stored value that cannot be read. The data is corrupt or from a later release. Going on would
-/// lose the content of the value.
+/// A stored value that cannot be decoded, because it is corrupt or was written by a later release.
+/// Continuing would lose the value's content.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error(
     "the placement driver's stored value at {} is not readable: {why}",
@@ -176,11 +183,11 @@ pub struct CorruptState {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServiceSafePoint {
     pub safe_point: u64,
-    /// Wall clock, seconds; `i64::MAX` never expires.
+    /// The wall-clock expiry time in seconds. `i64::MAX` means that it never expires.
     pub expires_at_s: i64,
 }
 
-/// The cluster version. Neither part ever goes back.
+/// The cluster version and its floor. Neither ever decreases.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Versions {
     /// The version whose features may be used.
@@ -196,7 +203,7 @@ impl Default for Versions {
 }
 
 impl Versions {
-    /// As this member has applied them, which may be behind the leader.
+    /// Reads the versions from this member's applied state, which may be behind the leader's.
     pub async fn applied(state: &dyn ReplicatedState) -> Versions {
         let pairs = state.scan_stale(VERSIONS.to_vec()).await.unwrap_or_default();
         pairs.first().and_then(|(_, value)| Versions::decode(value).ok()).unwrap_or_default()
@@ -220,7 +227,7 @@ impl Versions {
     }
 }
 
-/// Everything durable, as it is loaded by a new leader.
+/// All durable state, as a new leader loads it.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct DurableState {
     pub cluster_id: Option<u64>,
@@ -237,16 +244,16 @@ pub struct DurableState {
     pub gc_paused_until_ms: u64,
     pub services: Vec<(Vec<u8>, ServiceSafePoint)>,
     pub stores: Vec<metapb::Store>,
-    /// By the stores' ids.
+    /// The settings of each store, with the store's id.
     pub store_settings: Vec<(u64, wire::StoreSettings)>,
     pub rules: wire::PlacementRules,
     pub external_timestamp: u64,
     pub keyspaces: Vec<keyspacepb::KeyspaceMeta>,
     pub min_keyspace_id: u32,
-    /// The settings that clients share, and the number of their last change.
+    /// The configuration that clients share. `config_revision` is the revision of its last change.
     pub global_config: Vec<(String, Bytes)>,
     pub config_revision: u64,
-    /// What clients have put by etcd's protocol.
+    /// The key-value pairs that clients have written through the etcd API.
     pub etcd: Vec<mvccpb::KeyValue>,
     pub backup: bulkpb::State,
 }
@@ -258,7 +265,7 @@ pub enum Fact {
     Versions(Versions),
     Bootstrapped,
     IdBound(u64),
-    /// Milliseconds.
+    /// The upper bound of the timestamp window, in milliseconds.
     TimestampBound(u64),
     MaxReplicas(u64),
     ChosenReplicas(wire::ChosenReplicas),
@@ -266,7 +273,7 @@ pub enum Fact {
     GcSafePoint(u64),
     GcRequested(u64),
     GcHistoryStart(u64),
-    /// Milliseconds.
+    /// The end of a pause of automatic GC, in milliseconds.
     GcPausedUntil(u64),
     Service(Vec<u8>, ServiceSafePoint),
     ServiceGone(Vec<u8>),
@@ -277,7 +284,7 @@ pub enum Fact {
     Keyspace(keyspacepb::KeyspaceMeta),
     MinKeyspaceId(u32),
     ConfigRevision(u64),
-    /// `None` for a setting that is gone.
+    /// A configuration item and its new value. `None` deletes the item.
     ConfigItem(String, Option<Bytes>),
     EtcdPair(mvccpb::KeyValue),
     Backup(bulkpb::State),
@@ -346,8 +353,8 @@ fn put(key: &[u8], payload: &[u8]) -> StateWrite {
 }
 
 impl DurableState {
-    /// Reads the pairs under [`PREFIX`]. Keys that this release does not know are ignored. Values
-    /// that it cannot read are errors.
+    /// Decodes the pairs under [`PREFIX`]. Unknown keys are ignored, but a value that cannot be
+    /// decoded is an error.
     pub fn decode(pairs: Pairs) -> Result<Self, CorruptState> {
         let mut state = Self::default();
         for (key, value) in pairs {
@@ -437,19 +444,22 @@ impl DurableState {
     }
 }
 
-/// Ids that are skipped by [`skip_lost_windows`]: far more than a cluster uses while one of its
-/// placement members is away.
+/// The number of ids that [`skip_lost_windows`] skips. It is far more than a cluster allocates
+/// while one of its placement members is down.
 pub(crate) const LOST_WINDOW_IDS: u64 = 1_000_000_000;
-/// The same for timestamps, in milliseconds: more than the clocks of two machines differ.
+/// The span of timestamps that [`skip_lost_windows`] skips, in milliseconds. It exceeds the clock
+/// skew between any two machines.
 const LOST_WINDOW_MS: u64 = 60_000;
-/// How long automatic collection pauses after that. The lost members may have known a longer life time or
-/// a barrier, which an operator needs time to set again.
+/// How long automatic GC pauses after a member recovers alone. The lost members may have known of a
+/// longer GC lifetime or of a barrier, and the user needs time to set those again.
 const RECOVERY_GC_PAUSE_MS: u64 = 24 * 3_600_000;
 
-/// What a member must write before it goes on alone, because the majority of its group is
-/// permanently lost. `pairs` is its state under [`PREFIX`]. It may lack the newest windows of ids
-/// and timestamps, and the newest key spaces. Nothing of them may be handed out again. It may also
-/// lack records of deleted ranges, so the next incremental backup must copy all keys anew.
+/// Returns the writes that a member must make before it continues alone, after the majority of its
+/// group is permanently lost. `pairs` is its state under [`PREFIX`].
+///
+/// That state may lack the newest id and timestamp windows and the newest keyspaces, so the writes
+/// skip ahead to ensure that nothing is handed out twice. It may also lack records of deleted
+/// ranges, so the next incremental backup must copy all keys again.
 pub fn skip_lost_windows(pairs: Pairs, wall_ms: u64) -> Result<Vec<StateWrite>, CorruptState> {
     let known = DurableState::decode(pairs)?;
 
@@ -569,7 +579,7 @@ mod tests {
         };
         let (ids, ms) = (5_000, 1_700_000_000_000);
         let known = [Fact::IdBound(ids), Fact::TimestampBound(ms)].map(Fact::into_write).map(pair);
-        // Its clock is behind that of the leader that was lost.
+        // The survivor's clock is behind the clock of the lost leader.
         let written = skip_lost_windows(known.to_vec(), ms - 10_000).unwrap();
         let next = DurableState::decode(written.into_iter().map(pair).collect()).unwrap();
         assert!(next.id_bound > Some(ids + 1_000_000), "{next:?}");

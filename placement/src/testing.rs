@@ -1,4 +1,4 @@
-//! Short ways to write reports and stores in this crate's tests.
+//! Helpers that build region reports, stores and rules for this crate's tests.
 
 use bytes::Bytes;
 use esker_model::labels::Constraint;
@@ -15,13 +15,13 @@ pub fn peer_id(region: u64, store: u64) -> PeerId {
     PeerId(region * 100 + store)
 }
 
-/// The keys from `start` to `end`. An empty end means no end.
+/// The range from `start` to `end`. An empty `end` means that the range is unbounded.
 pub fn range(start: &str, end: &str) -> KeyRange {
     let key = |text: &str| Bytes::copy_from_slice(text.as_bytes());
     KeyRange::new(key(start), Some(key(end)).filter(|end| !end.is_empty())).expect("a range")
 }
 
-/// A report under construction. It has one voter, on store 1, which leads.
+/// Builds a region report. Initially the region has one voter, on store 1, which is the leader.
 pub struct ReportBuilder {
     report: RegionReport,
 }
@@ -88,7 +88,7 @@ impl ReportBuilder {
         self
     }
 
-    /// The peer on this store is a witness. Adds one if there is none.
+    /// Makes the peer on `store` a witness, adding a peer if the store has none.
     pub fn witness(mut self, store: u64) -> Self {
         let id = self.id();
         let peers = &mut self.report.region.peers;
@@ -153,13 +153,13 @@ pub fn stores(count: u64, now: Time) -> StoreMap {
     stores
 }
 
-/// Labels such as `zone=a,host=b`. An empty text has none.
+/// Parses labels such as `zone=a,host=b`. An empty string gives no labels.
 pub fn labels(text: &str) -> Vec<Label> {
     let parts = text.split(',').filter_map(|label| label.split_once('='));
     parts.map(|(key, value)| Label { key: key.to_owned(), value: value.to_owned() }).collect()
 }
 
-/// A store for each of these labels, numbered from 1, all up and just heard from.
+/// Creates one store for each string of labels, numbered from 1, all up and just heard from.
 pub fn labelled(all: &[&str], now: Time) -> StoreMap {
     let mut stores = StoreMap::default();
     for (id, text) in (1..).map(StoreId).zip(all) {
@@ -169,12 +169,12 @@ pub fn labelled(all: &[&str], now: Time) -> StoreMap {
     stores
 }
 
-/// Conditions such as `zone=a,disk`.
+/// Parses label constraints such as `zone=a,disk`.
 pub fn constraints(text: &str) -> Vec<Constraint> {
     Constraint::parse_all(text).expect("conditions")
 }
 
-/// A rule for the keys from `start` to `end`. An empty end means no end.
+/// A rule for the keys from `start` to `end`. An empty `end` means that the range is unbounded.
 pub fn rule(
     name: &str,
     start: &str,
@@ -195,7 +195,7 @@ pub fn rule(
     }
 }
 
-/// Does what a region's leader does with a command.
+/// Applies `action` to the report, as the region's leader would execute it.
 pub fn execute_command(report: &mut RegionReport, action: &Action) {
     let region = &mut report.region;
     let changes = match action {

@@ -1,29 +1,33 @@
-//! The cluster's time, by which raw values expire.
+//! The cluster time, which decides when raw values expire.
 //!
-//! Readings of the nodes' wall clocks flow in. Milliseconds since 1970 flow out, to the stores. Once a leader has
-//! chosen the time, it advances by the monotonic clock, which nobody can set. It steps only when most members of
-//! placement, most of all nodes, and at least two clocks agree on another time. So no single clock moves it.
+//! The input is readings of the nodes' wall clocks. The output is a time in milliseconds since the
+//! Unix epoch, which is sent to the stores. Once a leader has chosen the time, it advances with the
+//! monotonic clock, which cannot be set. It jumps only when a majority of the placement members, a
+//! majority of all nodes, and at least two clocks agree on a different time. A single wrong clock
+//! therefore cannot move it.
 //!
-//! It is not the time of timestamps. That one never goes back, so it stays ahead after a restore, a change of
-//! leader or a small jump of the leader's clock, and values would expire early by it.
+//! The cluster time is separate from the physical time in timestamps. Timestamps never go back, so
+//! they stay ahead of real time after a restore, a leader change or a small jump of the leader's
+//! clock. Values would expire early if they were measured by timestamps.
 
 use esker_model::Time;
 
-/// Clocks that differ by no more than this agree.
+/// Two clocks agree if they differ by no more than this.
 pub const MAX_SKEW_MS: u64 = 2_000;
 
-/// What the nodes' wall clocks show at one moment. A node with both roles counts as a member only.
+/// The readings of the nodes' wall clocks at one moment. A node that is both a placement member and
+/// a store counts only as a member.
 #[derive(Clone, Debug, Default)]
 pub struct Clocks {
-    /// Of the members that respond, the leader included.
+    /// The readings of the members that respond, including the leader.
     pub members: Vec<u64>,
     pub stores: Vec<u64>,
-    /// Nodes whose clocks are not known yet, and are expected within seconds.
+    /// The number of nodes whose readings are not known yet but are expected within seconds.
     pub awaited: usize,
 }
 
 impl Clocks {
-    /// The time of the middle member, if enough clocks agree with it.
+    /// The median of the members' readings, if enough clocks agree with it.
     fn agreed(&self) -> Option<u64> {
         let mut members = self.members.clone();
         members.sort_unstable();
@@ -36,17 +40,17 @@ impl Clocks {
         (of_members * 2 > members.len() && of_all * 2 > all && of_all >= 2).then_some(middle)
     }
 
-    /// The clock that is nearest to `ms`, once all are known.
+    /// The reading that is nearest to `ms`, or `None` while some readings are still awaited.
     fn nearest(&self, ms: u64) -> Option<u64> {
         let known = self.members.iter().chain(&self.stores).copied();
         known.min_by_key(|clock| clock.abs_diff(ms)).filter(|_| self.awaited == 0)
     }
 }
 
-/// The time that one leader keeps.
+/// The cluster time as one leader keeps it.
 #[derive(Debug, Default)]
 pub struct ClusterTime {
-    /// A moment of the monotonic clock, and the time at that moment.
+    /// A reading of the monotonic clock, and the cluster time at that moment.
     anchor: Option<(Time, u64)>,
 }
 
@@ -56,8 +60,9 @@ impl ClusterTime {
         self.anchor.map(|(since, ms)| ms.saturating_add(now.millis_since(since)))
     }
 
-    /// Takes what the clocks show now. If they disagree when the time is first chosen, the one nearest to
-    /// `inherited_ms`, an estimate from before this leader, is believed.
+    /// Updates the time from the current clock readings. If the clocks disagree when the time is
+    /// first chosen, it uses the reading nearest to `inherited_ms`, an estimate from before this
+    /// leader's term.
     pub fn observe(&mut self, now: Time, clocks: &Clocks, inherited_ms: u64) {
         let chosen = match self.at(now) {
             Some(ms) => clocks.agreed().filter(|agreed| agreed.abs_diff(ms) > MAX_SKEW_MS),

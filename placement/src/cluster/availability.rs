@@ -1,25 +1,25 @@
-//! The availability of a region: whether enough of its replicas live. Metrics and the console share
-//! this definition.
+//! The availability of a region: whether enough of its replicas are live. Metrics and the console
+//! share this definition.
 
 use esker_model::{Peer, RegionReport, ReplicaCounts, Role};
 
 use crate::map::StoreHealth;
 use crate::schedule::View;
 
-/// How many of a region's replicas live.
+/// How many of a region's replicas are live.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Availability {
-    /// As many as it should have.
+    /// The region has as many live replicas as it should.
     Whole,
-    /// A majority of its voters, but fewer than it should have.
+    /// A majority of its voters is live, but it has fewer live replicas than it should.
     UnderReplicated,
-    /// No majority of its voters.
+    /// No majority of its voters is live.
     Unavailable,
 }
 
 impl View<'_> {
-    /// Judges by the stores' heartbeats and by the region's last report. A region that has a majority
-    /// and still no leader is among the [`MapFaults`](super::MapFaults).
+    /// A region's availability, judged by the stores' heartbeats and the region's last report. A
+    /// region that has a majority but no leader appears in [`MapFaults`](super::MapFaults) instead.
     pub fn availability(&self, report: &RegionReport) -> Availability {
         let is_live = |peer: &Peer| {
             !matches!(self.health(peer.store), StoreHealth::Down | StoreHealth::Gone)

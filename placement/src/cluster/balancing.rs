@@ -1,5 +1,5 @@
-//! The balance loop: it runs the balance schedulers one after the other, and admits the operators that they
-//! propose.
+//! The balancing loop: runs the balancing schedulers one after another, and admits the operators
+//! that they propose.
 
 use esker_model::{Peer, RegionId, RegionReport, SchedulingCommand, Time};
 use tracing::{info, warn};
@@ -12,13 +12,15 @@ use crate::schedule::scatter::{self, ScatterError};
 use crate::schedule::tuning::StorePolicy;
 use crate::schedule::{evict, hot, leaders, regions, slow};
 
-/// After so long a leader of placement has heard of all regions that it will hear of: stores report all of
-/// theirs to a new leader within seconds. If some keys still have no region then, the others are balanced.
+/// By this time, a placement leader has heard from every region that will report, because stores
+/// report all theirs to a new leader within seconds. If some keys still have no region then, the
+/// known regions are balanced anyway.
 const WARM_UP_MS: u64 = 60_000;
 
 impl Cluster {
-    /// Runs the schedulers that are not paused. If only a part of the map were counted, leaders and replicas
-    /// would move to stores that merely have not reported yet. So nothing moves before all have.
+    /// Runs the schedulers that are not paused. Nothing moves until all regions have reported or
+    /// the warm-up is over, because with a partial map, leaders and replicas would move to stores
+    /// that merely have not reported yet.
     pub(super) fn balance(&mut self, now: Time, fresh: FreshPeer<'_>) -> Vec<SchedulingCommand> {
         for scheduler in self.config.tuning.end_pauses(now) {
             info!(%scheduler, "the scheduler's pause is over");
@@ -40,13 +42,14 @@ impl Cluster {
             let proposed = match scheduler {
                 Scheduler::EvictLeader => evict::leaders(&view, flows),
                 Scheduler::EvictSlowStore => evict::slow_stores(&view, flows),
-                // These draw ids for new replicas, which would be lost.
+                // Skip these when they are at their limit, because they allocate replica ids that
+                // would be wasted.
                 Scheduler::BalanceHotRegion if !may_schedule(OperatorKind::Hot) => Vec::new(),
                 Scheduler::BalanceRegion if !may_schedule(OperatorKind::Region) => Vec::new(),
                 Scheduler::BalanceLeader => leaders::balance(&view, flows),
                 Scheduler::BalanceHotRegion => hot::balance(&view, flows, &mut *fresh),
                 Scheduler::BalanceRegion => regions::balance(&view, flows, &mut *fresh),
-                // They examine the regions that are on patrol.
+                // These run in `tick`, on the patrolled regions.
                 Scheduler::Place | Scheduler::Merge => Vec::new(),
             };
             for operator in proposed {
@@ -56,12 +59,12 @@ impl Cluster {
         commands
     }
 
-    /// Whether a user wants a scheduler to do nothing now.
+    /// Whether a user has paused this scheduler.
     pub(super) fn is_paused(&self, scheduler: Scheduler, now: Time) -> bool {
         self.config.tuning.is_paused(scheduler, now)
     }
 
-    /// Finds the stores that are slow, and those that are well again.
+    /// Finds the stores that have become slow, and those that have recovered.
     fn detect_slow_stores(&mut self, now: Time) {
         let (changed, suspicions) = slow::judge(&self.view(now), &self.suspicions);
         self.suspicions = suspicions;
@@ -76,8 +79,8 @@ impl Cluster {
         }
     }
 
-    /// Why an operator has to leave a region alone that it is changing: one of its replicas is lost, and that is
-    /// repaired first. What was copied so far can take the place of the lost one.
+    /// Why a region's operator must yield to a repair, if it must: one of the region's replicas is
+    /// lost. The data that the operator has copied so far can replace the lost replica.
     pub(super) fn is_to_be_repaired(&self, report: &RegionReport, now: Time) -> Option<String> {
         let running = self.operators.get(report.region.id)?;
         let yields = running.yields_to_repair() || running.is_stalled(report, now);
@@ -85,8 +88,8 @@ impl Cluster {
             return None;
         }
         let (view, removed) = (self.view(now), running.outcome(report).removed);
-        // The operator may remove that replica itself. But it gets there only if no witness comes or goes first,
-        // which waits for a voter that is down.
+        // The operator may remove the lost replica itself. But it never gets that far if it must
+        // first add or remove a witness, because that step waits for the voter that is down.
         let (steps, done) = running.steps();
         let waits_for = |peer: &Peer| match steps.get(done) {
             Some(Step::AddWitness(_) | Step::ExchangeWitness { .. }) => true,
@@ -110,8 +113,8 @@ impl Cluster {
         Some(format!("the replica on store {} is to be replaced first", lost.store))
     }
 
-    /// Spreads regions over the stores because a client asks for it. Returns the first commands, and why
-    /// some regions are not spread. Nothing is done to a region that is where it should be.
+    /// Scatters regions at a client's request. Returns the first commands, and the reasons why some
+    /// regions are not scattered. A region that is already well placed is left alone.
     pub fn scatter(
         &mut self,
         regions: &[RegionId],
@@ -133,7 +136,7 @@ impl Cluster {
             });
             match begun {
                 Ok(command) => commands.extend(command),
-                // It stays as it is.
+                // The region stays where it is.
                 Err(why) if why.is_misplaced() => {}
                 Err(why) => refused.push(ScatterError::Refused { region, why }),
             }
@@ -160,7 +163,7 @@ mod tests {
         Cluster::new(stores(count, NOW), ScheduleConfig::default(), OperatorLimits::default())
     }
 
-    /// Draws ids from 900 on.
+    /// Allocates ids above 900.
     fn ids() -> impl FnMut() -> Option<PeerId> {
         let mut next = 900;
         move || {
@@ -219,7 +222,7 @@ mod tests {
         let ended = cluster.operators.last_finished(RegionId(1)).unwrap();
         let said = "the replica on store 3 is to be replaced first";
         assert_eq!(ended.status, Status::Cancelled(said.to_owned()));
-        // The new replica takes the place of the lost one, and store 2 keeps its own.
+        // The new replica replaces the lost one, and store 2 keeps its own.
         let mut command = Some(command);
         while let Some(SchedulingCommand { action, .. }) = command {
             execute_command(&mut region, &action);
@@ -252,7 +255,7 @@ mod tests {
 
     #[test]
     fn a_region_that_waits_for_its_repair_is_not_moved_for_balance() {
-        // The best place for what store 3 has is store 4, which takes one replica at a time.
+        // The best store for the replicas of store 3 is store 4, which takes one replica at a time.
         let stores = labelled(&["zone=a", "zone=b", "zone=c", "zone=c", "zone=a"], NOW);
         let one = StoreLimits { incoming: 1, ..StoreLimits::INHERITED };
         let limits = BTreeMap::from([(StoreId(4), one)]);
@@ -268,7 +271,7 @@ mod tests {
             cluster.operators.iter().map(|running| running.region.0).collect::<Vec<_>>()
         };
         assert_eq!(changed(&cluster), [1]);
-        // Store 5 has nothing.
+        // Store 5 is empty, but gets nothing.
         cluster.tick(NOW, &mut fresh);
         assert_eq!(changed(&cluster), [1]);
     }
@@ -421,7 +424,7 @@ mod tests {
             commands.iter().filter(|command| matches!(command.action, Action::ChangePeers(_)));
         assert!(copies.count() >= 2, "two stores have nothing: {commands:?}");
         let region = commands[0].region;
-        // Clients ask again.
+        // A client's retry changes nothing.
         assert_eq!(cluster.scatter(&[region], NOW, &mut fresh), (vec![], vec![]));
         cluster.operators.cancel(region, "for the test", NOW);
         let known = cluster.regions.get(region).unwrap().clone();

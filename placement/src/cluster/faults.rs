@@ -1,5 +1,5 @@
-//! The region map check: holes, leaderless regions and conflicting claims, for a user who wants to know whether all
-//! data is there.
+//! The region map check. It finds holes, leaderless regions and conflicting claims, for a user who
+//! wants to know whether all data is available.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,31 +9,31 @@ use esker_model::{KeyRange, RegionId, RegionReport, StoreId, Time};
 use super::Cluster;
 use crate::map::{Conflict, StoreState};
 
-/// The most that is listed of each kind. Where there are more, the cluster has one great fault, and not many
-/// small ones.
+/// The maximum number of listed faults of each kind. With more, the cluster has one large fault
+/// rather than many small ones.
 const MAX_LISTED: usize = 256;
 
-/// A region that nobody seems to lead.
+/// A region that appears to have no leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Leaderless {
-    /// What was known of it last.
+    /// The region's last known state.
     pub report: Arc<RegionReport>,
-    /// For how many milliseconds no leader has reported it.
+    /// How long no leader has reported it.
     pub silent_ms: u64,
 }
 
-/// What is wrong with the map of the regions. Empty in a cluster that is whole.
+/// The faults in the region map. All lists are empty in a healthy cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MapFaults {
-    /// Keys for which no region is known.
+    /// Key ranges for which no region is known.
     pub holes: Vec<KeyRange>,
     pub leaderless: Vec<Leaderless>,
-    /// Regions that are reported with keys that others have.
+    /// Regions that are reported with keys that belong to other regions.
     pub conflicts: Vec<Conflict>,
 }
 
 impl Cluster {
-    /// What is wrong with the map, as far as it is known. Examines no region that is as it should be.
+    /// The known faults of the map. It does not have to examine any healthy region.
     pub fn map_faults(&self, now: Time) -> MapFaults {
         MapFaults {
             holes: self.regions.holes().take(MAX_LISTED).collect(),
@@ -42,11 +42,12 @@ impl Cluster {
         }
     }
 
-    /// In the order of their keys.
+    /// The leaderless regions, in key order.
     fn leaderless(&self, now: Time) -> Vec<Leaderless> {
         let silent = self.regions.silent().take(MAX_LISTED);
-        // These elect new leaders within seconds, which report at once. A quiescent region may have been
-        // silent for minutes before its store was.
+        // Also check the regions of lost stores. They should elect new leaders within seconds,
+        // which report at once. A quiescent region's own silence proves nothing, because it may
+        // have begun minutes before its store's.
         let lost = self.stores.iter().map(|store| store.descriptor.id);
         let lost = lost.filter(|store| self.is_lost(*store, now));
         let left = lost.filter_map(|store| self.regions.load(store));
@@ -70,7 +71,7 @@ impl Cluster {
         all
     }
 
-    /// Whether a store cannot lead any more, as far as placement hears.
+    /// Whether a store can no longer lead, as far as placement can tell.
     fn is_lost(&self, store: StoreId, now: Time) -> bool {
         let known = self.stores.get(store).map(|store| store.descriptor.state);
         known == Some(StoreState::Tombstone) || self.view(now).is_silent(store)

@@ -1,7 +1,9 @@
-//! Region lookups: the routing that clients are given, and the part of it that outlives a leader of placement.
+//! Region lookups: the routing that clients are given, and the part of it that outlives a placement
+//! leader.
 //!
-//! A region that its leader has reported comes first. Where none is known for a key, what an earlier leader
-//! of placement knew is better than an error, for a while: see [`RegionCache`](crate::map::RegionCache).
+//! A region that its leader has reported takes precedence. If none is known for a key, an earlier
+//! placement leader's knowledge is better than an error, for a while: see
+//! [`RegionCache`](crate::map::RegionCache).
 
 use std::sync::Arc;
 
@@ -10,7 +12,7 @@ use esker_model::{KeyRange, RegionId, RegionReport, Time};
 use super::Cluster;
 use crate::map::{Gap, scan_ranges};
 
-/// A region whose record is to be written, or one that is gone.
+/// A region whose record must be written, or deleted if the region is gone.
 pub type DirtyRegion = (RegionId, Option<Arc<RegionReport>>);
 
 impl Cluster {
@@ -36,14 +38,15 @@ impl Cluster {
         self.regions.ending_at(start).or_else(cached)
     }
 
-    /// Whether the store that led a cached region has been heard of since this leader of placement began.
+    /// Whether the store that led a cached region has been heard from during this placement
+    /// leader's term.
     fn is_leader_store_alive(&self, cached: &RegionReport) -> bool {
         let store = cached.leader.store;
         self.regions.leader_count(store) > 0
             || self.stores.get(store).is_some_and(|store| store.is_heard)
     }
 
-    /// Up to `limit` regions that share a key with any of `ranges`, which the caller gives in key order. With
+    /// Up to `limit` regions that overlap any of `ranges`, which must be in key order. With
     /// `need_all`, a gap before the limit is an error.
     pub fn regions_in(
         &self,
@@ -66,8 +69,7 @@ impl Cluster {
         })
     }
 
-    /// Takes in the record of a region that an earlier leader has left, unless a leader has reported for its
-    /// keys since.
+    /// Loads a region record that an earlier leader left, unless its keys have been reported since.
     pub fn restore(&mut self, record: RegionReport, now: Time) {
         let id = record.region.id;
         match self.regions.get(id) {
@@ -82,9 +84,8 @@ impl Cluster {
         }
     }
 
-    /// Takes out regions of which the next leader would serve clients something else than this one, as many as
-    /// a caller wants to write at once. `weight` is what the record of a region takes, and `limit` what all
-    /// may take.
+    /// Takes a batch of regions whose durable records differ from the current routing. The batch
+    /// ends at `count` regions, or when the sum of `weight`, a record's size, reaches `limit`.
     pub fn take_unsaved(
         &mut self,
         count: usize,
@@ -113,7 +114,7 @@ mod tests {
 
     const NOW: Time = Time::from_millis(1_000_000);
 
-    /// What a new leader knows when it has read the records of two regions.
+    /// A new leader's state after it has read the records of two regions.
     fn restored(stores: StoreMap) -> Cluster {
         let (config, limits) = (ScheduleConfig::default(), OperatorLimits::default());
         let mut cluster = Cluster::new(stores, config, limits);
@@ -143,7 +144,7 @@ mod tests {
         assert!(cluster.regions.is_empty(), "no scheduler counts on it");
         assert!(!cluster.regions.covers_all_keys());
 
-        // The part that was split off comes first. The other one is not known yet.
+        // The split-off part is reported first. The other part is not known yet.
         let new = report(3, "g", "p").version(2).build();
         cluster.heartbeat(new, NOW, &mut || None).unwrap();
         assert_eq!(found(&cluster, "agpz"), [Some(1), Some(3), None, None]);
@@ -176,7 +177,7 @@ mod tests {
         let mut cluster = restored(stores);
         assert_eq!(found(&cluster, "az"), [None, None]);
         assert!(cluster.regions_in(&[range("", "")], 9, true).is_err());
-        // Store 1 has led both. It reports one of them, and is about to report the other.
+        // Store 1 led both regions. It reports one of them, and is about to report the other.
         cluster.heartbeat(report(1, "", "g").build(), NOW, &mut || None).unwrap();
         assert_eq!(found(&cluster, "az"), [Some(1), Some(2)]);
     }
@@ -200,10 +201,10 @@ mod tests {
         hear(&mut cluster, report(2, "p", "").version(2).build());
         hear(&mut cluster, report(3, "g", "p").version(2).build());
         assert_eq!(unsaved(&mut cluster), [(2, true), (3, true)]);
-        // The first takes the second over.
+        // Region 3 absorbs region 1.
         hear(&mut cluster, report(3, "", "p").version(3).absorbed(&[1]).build());
         assert_eq!(unsaved(&mut cluster), [(1, false), (3, true)]);
-        // What was reported before the records were read is compared with them.
+        // Records are compared with reports that arrived before they were read.
         hear(&mut cluster, report(4, "p", "t").version(4).build());
         cluster.restore(report(4, "p", "t").version(4).build(), NOW);
         cluster.restore(report(5, "a", "c").build(), NOW);

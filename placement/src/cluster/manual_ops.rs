@@ -7,35 +7,36 @@ use super::{Cluster, FreshPeer};
 use crate::operator::{Finished, ManualRequest, Operator, OperatorKind, Status};
 use crate::schedule::moves::{self, MoveError};
 
-/// For how long the end of an operator is reported again to a user who asks for it again. A client
-/// repeats a call for as long, because the response may have been lost.
+/// How long a repeated cancellation still returns the cancelled operator. A client retries a call
+/// for this long, because the response may have been lost.
 const RETRY_WINDOW_MS: u64 = 10_000;
-/// Why an operator ended that a user has ended.
+/// The reason given for an operator that a user has cancelled.
 const CANCELLED: &str = "somebody has cancelled it";
 
-/// A change of a region's replicas that a user asks for.
+/// A user's request to change a region's replicas.
 #[derive(Clone, Debug)]
 pub struct MoveRequest {
     pub region: RegionId,
     pub changes: ReplicaChanges,
-    /// Drawn for this change. The same request may come again.
+    /// Identifies this change, so that a repeated request is recognised.
     pub ticket: u64,
-    /// What an earlier leader of placement said when it began the change: see [`MoveProgress::wanted`].
+    /// The counts that an earlier placement leader returned when it began the change: see
+    /// [`MoveProgress::wanted`].
     pub begun: Option<ReplicaCounts>,
 }
 
-/// What has come of a [`MoveRequest`] so far.
+/// The progress of a [`MoveRequest`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MoveProgress {
-    /// The command for the region's leader, if there is one at once.
+    /// The command for the region's leader, if one is due at once.
     pub command: Option<SchedulingCommand>,
-    /// How many replicas the region is to have afterwards.
+    /// The replica counts that the region should have afterwards.
     pub wanted: ReplicaCounts,
     /// Whether nothing was left to do.
     pub is_done: bool,
 }
 
-/// Why a user cannot end an operator.
+/// Why an operator cannot be cancelled.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum CancelError {
     #[error("region {region} has no operator: `esker operator list` shows those that run")]
@@ -47,7 +48,7 @@ pub enum CancelError {
 }
 
 impl Cluster {
-    /// The operator that was asked for with this ticket, and how it ended if it did.
+    /// The operator that was requested with this ticket, and its status.
     pub fn asked_for(&self, region: RegionId, ticket: u64) -> Option<(&Operator, &Status)> {
         let is_meant = |operator: &Operator| {
             operator.region == region && operator.asked.is_some_and(|asked| asked.ticket == ticket)
@@ -60,7 +61,7 @@ impl Cluster {
         Some((&found.operator, &found.status))
     }
 
-    /// Changes a region's replicas on request. Does nothing if this very request came before.
+    /// Changes a region's replicas on request. Does nothing if the same request was made before.
     pub fn change_replicas(
         &mut self,
         request: &MoveRequest,
@@ -75,7 +76,8 @@ impl Cluster {
         let view = self.view(now);
         let planned = moves::plan(&view, region, &request.changes, request.begun, fresh);
         let plan = planned.map_err(|refused| match refused {
-            // A new leader of placement has yet to hear of some regions.
+            // The error is transient while a new placement leader has yet to hear from some
+            // regions.
             MoveError::Unknown { .. } => {
                 MoveError::Unknown { is_passing: !self.regions.covers_all_keys() }
             }
@@ -94,7 +96,7 @@ impl Cluster {
         Ok(MoveProgress { command: self.admit(operator, now)?, wanted, is_done: false })
     }
 
-    /// Ends a region's operator on request, and returns it.
+    /// Cancels a region's operator on request, and returns it.
     pub fn cancel(&mut self, region: RegionId, now: Time) -> Result<&Finished, CancelError> {
         let is_running = match self.operators.get(region) {
             Some(running) if running.is_merging() => return Err(CancelError::Merging { region }),
@@ -146,7 +148,7 @@ mod tests {
     #[test]
     fn what_a_user_asked_for_is_begun_once_and_stays_when_it_is_done() {
         let (mut cluster, mut region, request) = asked();
-        // From then on it would be undone.
+        // After the grace period, the checker would remove a replica that no user had requested.
         let now = Time::from_millis(1 + REMOVAL_GRACE_MS);
         let mut next = 900;
         let mut fresh = || {
@@ -186,7 +188,7 @@ mod tests {
         let (operator, _) = cluster.asked_for(RegionId(1), 77).unwrap();
         assert_eq!(operator.steps().0[0], Step::CatchUp(learner));
 
-        // Nobody comes.
+        // This time no client retries.
         let mut cluster = self::cluster(4);
         assert_eq!(cluster.heartbeat(begun.clone(), now, &mut || None), Ok(None));
         let later = now.plus_millis(REMOVAL_GRACE_MS);

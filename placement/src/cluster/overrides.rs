@@ -11,15 +11,15 @@ use crate::schedule::registry::Scheduler;
 use crate::schedule::settings::{MAX_REPLICAS, SETTINGS, Setting, SettingError};
 use crate::schedule::tuning::{StorePolicy, Tuning};
 
-/// Stands for every scheduler.
+/// The name that stands for every scheduler.
 pub const ALL_SCHEDULERS: &str = "all";
-/// The weights that a store can have, in hundredths.
+/// The valid weights of a store, in percent.
 const WEIGHTS: std::ops::RangeInclusive<u32> = 0..=10_000;
 
-/// One decision.
+/// One change that a user makes to the scheduling.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Decision {
-    /// The scheduler of this name does nothing for so many milliseconds; without a time, until it is resumed.
+    /// Pauses the named scheduler for `for_ms`, or with `None` until it is resumed.
     Pause {
         name: String,
         for_ms: Option<u64>,
@@ -27,12 +27,13 @@ pub enum Decision {
     Resume {
         name: String,
     },
-    /// As a user has typed it. `default` takes the setting back.
+    /// Sets a setting to a value as the user typed it. `default` resets the setting.
     Set {
         name: String,
         value: String,
     },
-    /// The setting has this value for so many milliseconds, and then its own again. Zero ends an override.
+    /// Overrides a setting for `for_ms`, after which its own value returns. A duration of zero ends
+    /// an override.
     Override {
         name: String,
         value: u64,
@@ -69,19 +70,19 @@ impl std::fmt::Display for Decision {
     }
 }
 
-/// What changes of what is wanted of a store. Everything else stays as it is.
+/// A change of a store's policy. Fields that are `None` stay as they are.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StoreChange {
-    /// In hundredths of that of a usual store.
+    /// In percent of a default store's weight.
     pub leader_weight: Option<u32>,
-    /// In hundredths of that of a usual store.
+    /// In percent of a default store's weight.
     pub data_weight: Option<u32>,
     pub leads_nothing: Option<bool>,
-    /// These take the place of the store's limits. With [`StoreLimits::INHERITED`] it has none of its own.
+    /// Replaces the store's limits. [`StoreLimits::INHERITED`] removes its own limits.
     pub limits: Option<StoreLimits>,
 }
 
-/// Why nothing was decided.
+/// Why a decision was refused.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum DecisionError {
     #[error("there is no scheduler `{name}`: choose `all` or one of {}", names())]
@@ -101,23 +102,23 @@ fn names() -> String {
     Scheduler::ALL.map(Scheduler::name).join(", ")
 }
 
-/// A setting for a user.
+/// A setting and its value, for display.
 #[derive(Clone, Debug)]
 pub struct SettingState {
     pub setting: &'static Setting,
     pub value: u64,
-    /// What is in effect where nobody has set it.
+    /// The value that applies unless a user sets another.
     pub default: u64,
 }
 
-/// The values of all settings, in their order.
+/// The values of all settings, in the order of `SETTINGS`.
 pub(super) fn settings(config: &ScheduleConfig, limits: &OperatorLimits) -> Vec<u64> {
     SETTINGS.iter().map(|setting| setting.read(config, limits)).collect()
 }
 
 impl Cluster {
-    /// All settings with their values. Overrides are not shown: a tool that saves the settings and restores them
-    /// would make them permanent.
+    /// All settings with their values. Temporary overrides are not shown, because a tool that saves
+    /// and restores the settings would make them permanent.
     pub fn settings(&self) -> Vec<SettingState> {
         let known = SETTINGS.iter().zip(&self.defaults);
         let state = |(setting, default): (&'static Setting, &u64)| SettingState {
@@ -132,11 +133,12 @@ impl Cluster {
         known.map(state).collect()
     }
 
-    /// Takes up what was decided under earlier leaders.
+    /// Restores the decisions that were made under earlier leaders.
     pub fn restore_tuning(&mut self, tuning: Tuning) {
         let overrides = tuning.overrides.iter().map(|(name, (value, _))| (name, value));
         for (name, value) in tuning.set.iter().chain(overrides) {
-            // A setting that only a later release knows is kept for that.
+            // A setting that only a later release knows has no effect here, but is kept for that
+            // release.
             if let Ok(setting) = Setting::named(name) {
                 setting.write(&mut self.config, &mut self.operators.limits, *value);
             }
@@ -145,7 +147,7 @@ impl Cluster {
         self.apply_limits();
     }
 
-    /// Has a decision take effect. Where it makes no sense, nothing changes.
+    /// Applies a decision. If it is invalid, nothing changes.
     pub fn decide(&mut self, decision: &Decision, now: Time) -> Result<(), DecisionError> {
         match decision {
             Decision::Pause { name, for_ms } => {
@@ -170,14 +172,14 @@ impl Cluster {
         Ok(())
     }
 
-    /// What is in effect where nobody has set a setting.
+    /// The value that a setting has unless a user sets another.
     pub fn default_of(&self, setting: &Setting) -> u64 {
         let mut known = SETTINGS.iter().zip(&self.defaults);
         let default = known.find(|(known, _)| known.spec.name == setting.spec.name);
         default.map_or(0, |(_, default)| *default)
     }
 
-    /// Gives the settings whose overrides are over their own values again.
+    /// Restores the own values of settings whose overrides have expired.
     pub(super) fn expire_overrides(&mut self, now: Time) {
         let overrides = self.config.tuning.overrides.iter();
         let expired = overrides.filter(|(_, (_, until))| *until <= now);
@@ -198,7 +200,7 @@ impl Cluster {
         self.config.tuning.overrides.remove(name);
         let set = &mut self.config.tuning.set;
         match value {
-            // It has a place of its own, where earlier releases find it, too.
+            // This setting is stored under its own key.
             _ if name == MAX_REPLICAS => {}
             Some(value) => drop(set.insert(name.to_owned(), value)),
             None => drop(set.remove(name)),
@@ -219,7 +221,8 @@ impl Cluster {
             leader_weight: change.leader_weight.unwrap_or(known.leader_weight),
             data_weight: change.data_weight.unwrap_or(known.data_weight),
             leads_nothing: change.leads_nothing.unwrap_or(known.leads_nothing),
-            // A user knows better. If it is still slow, that is found again.
+            // Allowing leaders clears the slow mark. If the store is still slow, that is detected
+            // again.
             is_slow: known.is_slow && change.leads_nothing != Some(false),
             limits: change.limits.or(known.limits).filter(|own| *own != StoreLimits::INHERITED),
         };
@@ -228,13 +231,13 @@ impl Cluster {
         Ok(())
     }
 
-    /// Forgets what was wanted of a store that is permanently gone.
+    /// Forgets the policy of a store that is permanently gone.
     pub(super) fn forget_store(&mut self, store: StoreId) {
         self.config.tuning.decide(store, StorePolicy::default());
         self.apply_limits();
     }
 
-    /// Has the limits of single stores take effect.
+    /// Copies the per-store limits from the policies to the operator set.
     fn apply_limits(&mut self) {
         let decided = self.config.tuning.stores();
         let limits = decided.filter_map(|(store, policy)| Some((store, policy.limits?)));
@@ -242,7 +245,7 @@ impl Cluster {
     }
 }
 
-/// The schedulers of this name.
+/// The schedulers that `name` stands for.
 fn schedulers(name: &str) -> Result<Vec<Scheduler>, DecisionError> {
     if name == ALL_SCHEDULERS {
         return Ok(Scheduler::ALL.to_vec());
@@ -251,7 +254,7 @@ fn schedulers(name: &str) -> Result<Vec<Scheduler>, DecisionError> {
     found.map(|found| vec![found]).ok_or_else(|| DecisionError::NoScheduler { name: shown(name) })
 }
 
-/// What was typed, on one line and not too long.
+/// User input, shortened and reduced to one line for a message.
 fn shown(name: &str) -> String {
     const MAX_SHOWN: usize = 64;
     name.chars().filter(|typed| !typed.is_control()).take(MAX_SHOWN).collect()
@@ -266,7 +269,7 @@ mod tests {
     const NOW: Time = Time::from_millis(1_000);
 
     fn cluster() -> Cluster {
-        // One member's file says something else than the others'.
+        // This member's configuration file differs from the others'.
         let config = ScheduleConfig { merge_below: 30 << 20, ..ScheduleConfig::default() };
         Cluster::new(stores(3, NOW), config, OperatorLimits::default())
     }

@@ -1,4 +1,4 @@
-//! Drain completion: it finds the draining stores that have nothing left.
+//! Drain completion: finds the draining stores that have become empty.
 
 use esker_model::{StoreId, Time};
 
@@ -7,7 +7,7 @@ use crate::map::{StoreDescriptor, StoreState};
 use crate::schedule::drain;
 
 impl Cluster {
-    /// The stores that are to leave the cluster and have nothing left, as tombstones.
+    /// The draining stores that are now empty, as tombstone descriptors.
     pub fn emptied(&mut self, now: Time) -> Vec<StoreDescriptor> {
         let draining = self.stores.iter().filter(|store| drain::is_draining(store));
         let draining: Vec<_> = draining.map(|store| store.descriptor.clone()).collect();
@@ -55,13 +55,13 @@ mod tests {
             let left = cluster.emptied(at(now)).pop();
             left.map(|store| (store.id.0, store.state))
         };
-        // It has got no data of the region yet, and is one of its voters.
+        // The store has none of the region's data yet, but is one of its voters.
         heard(&mut cluster, 0, 2);
         assert_eq!((left(&mut cluster, 3), left(&mut cluster, 4)), (None, None));
         heard(&mut cluster, 0, 5);
         assert_eq!(left(&mut cluster, 6), None);
         cluster.heartbeat(on(&[1, 2, 3], 2).build(), at(7), &mut none).unwrap();
-        // What it said before does not count.
+        // The store's earlier report that it was empty does not count.
         assert_eq!(left(&mut cluster, 8), None);
         heard(&mut cluster, 1, 9);
         assert_eq!(left(&mut cluster, 10), None);

@@ -1,5 +1,6 @@
-//! The leader's readings of the nodes' clocks. Stores send theirs with heartbeats, and the other members are asked.
-//! The [cluster's time](crate::time) flows out to the stores, and each clock's skew to operators.
+//! The leader's readings of the nodes' clocks. Stores send theirs with their heartbeats, and the
+//! other members are polled. The outputs are the [cluster's time](crate::time), for the stores, and
+//! each clock's skew, for users.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -16,12 +17,13 @@ use crate::tso::clock_guard::Reading;
 
 /// How often the other members are asked for their clocks.
 const MEMBER_INTERVAL: Duration = Duration::from_secs(10);
-/// How long a new leader waits for the clocks of all stores: longer than the time between two heartbeats.
+/// How long a new leader waits for the clocks of all stores. It is longer than the interval between
+/// two heartbeats.
 const STORE_WAIT_MS: u64 = 7_000;
-/// For how long the reading of a store that has fallen silent still counts.
+/// How long the reading of a store that has fallen silent stays valid.
 const MAX_READING_AGE_MS: u64 = 20_000;
 
-/// What a store's last heartbeat said of the time.
+/// The clock information in a store's last heartbeat.
 #[derive(Clone, Copy, Debug)]
 struct StoreClock {
     reading: Reading,
@@ -33,13 +35,14 @@ struct StoreClock {
 #[derive(Debug, Default)]
 pub(super) struct Timekeeper {
     time: ClusterTime,
-    /// The other members that responded last, by address. `None` until they have been asked once.
+    /// The readings of the other members that responded to the last poll, with their addresses.
+    /// `None` before the first poll.
     members: Option<Vec<(String, Reading)>>,
-    /// Only stores that have a record are entered.
+    /// The clocks of the stores that have a record.
     stores: BTreeMap<StoreId, StoreClock>,
 }
 
-/// What the clock of a reading shows at `now`.
+/// Extrapolates a reading to `now`.
 fn shown(reading: Reading, now: Time) -> u64 {
     reading.wall_ms.saturating_add(now.millis_since(reading.now))
 }
@@ -58,7 +61,7 @@ pub(super) async fn read_members(shared: &Shared, leader_state: &LeaderState) ->
 }
 
 impl LeaderState {
-    /// Takes the clock of a known store from its heartbeat.
+    /// Records a known store's clock from its heartbeat.
     pub(crate) fn record_clock(&self, stats: &pdpb::StoreStats) {
         // A store of release 0.2.0 reports whole seconds.
         let seconds = stats.interval.as_ref().map(|interval| interval.end_timestamp);
@@ -70,7 +73,8 @@ impl LeaderState {
         }
     }
 
-    /// The cluster's time by the latest readings, in milliseconds since 1970. `None` while they are too few.
+    /// The cluster's time according to the latest readings, in milliseconds since 1970. `None`
+    /// while there are too few readings.
     pub(crate) fn cluster_time_ms(&self) -> Option<u64> {
         let (stores, own_address) = (self.store_addresses(), self.own_address());
         let is_new = self.clock.awake().millis_since(self.began) < STORE_WAIT_MS;

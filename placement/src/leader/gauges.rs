@@ -47,7 +47,7 @@ fn set([regions, stores, operators, holes, leaderless, ahead]: [f64; 6]) {
 }
 
 impl LeaderState {
-    /// The values that [`set`] takes.
+    /// The values that [`set`] takes, in its order.
     fn overview(&self) -> [f64; 6] {
         let at = Reading::of(&*self.clock);
         let time_ms = self.counters.lock().clock_guard.time(at);
@@ -63,7 +63,7 @@ impl LeaderState {
         ]
     }
 
-    /// All gauges of the leader. Heartbeats go on while it examines the regions.
+    /// Samples all of the leader's gauges. Heartbeats continue while it examines the regions.
     pub(crate) async fn sample(self: &Arc<Self>) -> Samples {
         let mut samples = Samples::default();
         let [regions, stores, operators, holes, leaderless, ahead] = self.overview();
@@ -150,7 +150,7 @@ impl LeaderState {
         let (life_time_ms, now_ms) = (self.cluster.read().config.gc_life_time_ms, self.time_ms());
         let automatic = self.gc.automatic.lock();
         let kept_from_ms = safe_point.max(automatic.history_start()).physical();
-        // Zero is the start of a history of unknown age.
+        // Zero means that the history's age is unknown.
         let seconds_until = |ms: u64| {
             if kept_from_ms == 0 { 0.0 } else { ms.saturating_sub(kept_from_ms) as f64 / 1e3 }
         };

@@ -1,11 +1,12 @@
-//! The leader's state of garbage collection. The services write clients' holds into it, and the GC worker its progress.
+//! The leader's garbage-collection state. The services record clients' holds in it, and the GC
+//! worker records its progress.
 
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
 use crate::gc::AutoGc;
 
-/// What the GC worker shares with the services during one term.
+/// The state that the GC worker shares with the services during one term.
 #[derive(Default)]
 pub(crate) struct GcState {
     pub automatic: Mutex<AutoGc>,
@@ -14,7 +15,7 @@ pub(crate) struct GcState {
     /// Why the last round did not reach its target.
     pub obstacle: Mutex<Option<String>>,
     pub requested: Notify,
-    /// The last point that was published in this term.
+    /// The last safe point that was published in this term.
     pub published: watch::Sender<u64>,
 }
 

@@ -1,21 +1,21 @@
 //! Persistence of the region cache, which one leader term leaves to the next.
 //!
-//! A new leader hears of all regions within two seconds where there are some thousands. Where there are a
-//! million, it takes many more, because each report has to be taken in. Look-ups must not wait for that. There
-//! were three ways to shorten it:
+//! With a few thousand regions, a new leader hears from all of them within two seconds. With a
+//! million it takes much longer, because each report must be processed, and lookups must not wait
+//! for that. There are three ways to shorten the wait:
 //!
-//! - *Members that follow keep the map, too.* Either the stores report to each of them, which costs as much
-//!   again for each, or the leader passes the reports on. Both burden the leader all the time for a moment that
-//!   comes once in months.
-//! - *Each report is made durable.* There are a hundred thousand a second, and hardly one of them says
-//!   anything that a client would be served.
-//! - *What clients are served is made durable when it changes.* This is done here. An idle cluster writes
-//!   nothing. A change costs one record of some hundred bytes, and all records of a second are one entry of
-//!   the log. At most [`MAX_RECORDS`] and [`MAX_RECORD_BYTES`] go at once, so that the windows of timestamps
-//!   never wait behind them for long. Where more changes, the next second goes on.
+//! - *Followers keep the map too.* Either the stores report to every member, which multiplies their
+//!   cost, or the leader forwards the reports. Both burden the leader all the time, for an event
+//!   that happens once in months.
+//! - *Every report is made durable.* There are a hundred thousand per second, and hardly any of
+//!   them changes what clients are served.
+//! - *Routing is made durable when it changes.* This module does that. An idle cluster writes
+//!   nothing. A change costs one record of a few hundred bytes, and all records of one second share
+//!   a log entry. A write holds at most [`MAX_RECORDS`] and [`MAX_RECORD_BYTES`], so that timestamp
+//!   windows never wait long behind it. Further changes are written in the next second.
 //!
-//! So the records may lack the last second, or more after a great change. [`RegionCache`](crate::map::RegionCache) says
-//! why that does no harm.
+//! So the records may lack the last second, or more after a large change.
+//! [`RegionCache`](crate::map::RegionCache) explains why that is harmless.
 
 use std::time::Duration;
 
@@ -26,18 +26,18 @@ use tracing::{debug, info};
 use super::LeaderState;
 use crate::state::{Pairs, records};
 
-/// How often the records of regions that have changed are written.
+/// How often the records of changed regions are written.
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
-/// Records in one write.
+/// The maximum number of records in one write.
 const MAX_RECORDS: usize = 2_048;
-/// Bytes after which one write takes no further record.
+/// The size at which a write takes no further record.
 const MAX_RECORD_BYTES: usize = 512 << 10;
-/// About what a record takes besides the bounds of its region.
+/// The approximate size of a record, without its region's bounds.
 const RECORD_BYTES: usize = 96;
-/// Records that are taken in under one lock, so that look-ups wait for a millisecond at most.
+/// How many records are loaded under one lock, so that lookups wait for at most a millisecond.
 const RESTORE_BATCH_RECORDS: usize = 512;
 
-/// Reads the records that earlier leaders have left, and then keeps them as they should be. Never ends.
+/// Loads the records that earlier leaders left, and then keeps them up to date. It never returns.
 pub(super) async fn keep(leader_state: &LeaderState) {
     restore(leader_state).await;
     let mut interval = tokio::time::interval(SAVE_INTERVAL);
@@ -52,9 +52,10 @@ pub(super) async fn keep(leader_state: &LeaderState) {
 
 async fn restore(leader_state: &LeaderState) {
     let (mut page, mut count) = (0, 0);
-    // Zero is no id.
+    // Zero is never an id.
     while leader_state.may_have_allocated(records::first_on(page).max(1)) {
-        // This member has applied whatever was acknowledged before its leader term began.
+        // A stale read is enough, because this member has applied everything that was acknowledged
+        // before its term began.
         match leader_state.state.scan_stale(records::prefix(page)).await {
             Ok(pairs) => count += restore_page(leader_state, pairs),
             Err(error) => debug!(%error, page, "records of regions could not be read"),
@@ -65,7 +66,7 @@ async fn restore(leader_state: &LeaderState) {
     info!(regions = count, "read what earlier leaders of placement knew");
 }
 
-/// Takes in a page of records, and wakes the look-ups that wait for one of them.
+/// Loads a page of records, and wakes the lookups that wait for one of them.
 fn restore_page(leader_state: &LeaderState, pairs: Pairs) -> usize {
     let now = leader_state.clock.awake();
     let mut records: Vec<RegionReport> = records::read(pairs).collect();

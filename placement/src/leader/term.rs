@@ -35,21 +35,21 @@ use crate::state::{
 use crate::tso::clock_guard::{ClockGuard, Reading, is_shared, is_time_of_stores, usual};
 use crate::tso::oracle::TimestampOracle;
 
-/// How often the windows are checked. Far below the low mark of the timestamps' window, so that requests
-/// hardly ever wait for a window. Clock and lease have the same interval, so that an idle member wakes once
-/// for all three.
+/// How often the windows are checked. It is far below the low mark of the timestamp window, so that
+/// requests hardly ever wait for a window. The clock and the lease are checked at the same
+/// interval, so that an idle member wakes once for all three.
 const WINDOW_INTERVAL: Duration = Duration::from_millis(250);
-/// The wait before another attempt at something that failed for an unknown reason.
+/// The delay before retrying something that failed for an unknown reason.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// How often the clock is compared with the time of the timestamps.
 const CLOCK_INTERVAL: Duration = WINDOW_INTERVAL;
-/// How long a clock that has jumped is taken for wrong before the other members are asked again.
+/// How long a clock that has jumped is considered wrong before the other members are asked again.
 const CLOCK_RECHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// How long a clock must have kept to a jump until a member without others believes it. What sets clocks
-/// right soon takes a wild time back.
+/// How long a jump must persist before a member without peers believes it. Clock synchronisation
+/// soon reverts a wrong time.
 const LONE_JUMP_CONFIRM_MS: u64 = 10_000;
-/// How often the lease is checked, and how long a leader may have none before another member is to lead:
-/// longer than a change of members or a late heartbeat take.
+/// How often the lease is checked, and how long a leader may lack one before it transfers
+/// leadership. That timeout is longer than a membership change or a late heartbeat takes.
 const LEASE_INTERVAL: Duration = WINDOW_INTERVAL;
 const LEASE_LOSS_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -62,9 +62,8 @@ enum TermError {
     Corrupt(#[from] CorruptState),
 }
 
-/// Follows the elections of the placement driver's group for ever. Serves while this member leads,
-/// and not a moment longer. Ends only when the group itself ends, or with an error when the stored
-/// state cannot be read.
+/// Follows the elections of placement's Raft group, and serves exactly while this member leads.
+/// Returns only when the group itself ends, or with an error if the stored state cannot be read.
 pub(crate) async fn run(shared: Arc<Shared>) -> Result<(), CorruptState> {
     let mut leadership = shared.state.leadership();
     let mut last_leader = None;
@@ -88,7 +87,7 @@ pub(crate) async fn run(shared: Arc<Shared>) -> Result<(), CorruptState> {
                     shared.leader_state.send_replace(None);
                     leader_state.end();
                     info!(term = seen.term, "placement leads no more");
-                    // If the leader term ended although this member still leads, it begins again.
+                    // If the leader term ended although this member still leads, begin another.
                     if *leadership.borrow() == seen {
                         tokio::time::sleep(RETRY_DELAY).await;
                         continue;
@@ -97,7 +96,7 @@ pub(crate) async fn run(shared: Arc<Shared>) -> Result<(), CorruptState> {
                 Err(TermError::Corrupt(corrupt)) => return Err(corrupt),
                 Err(TermError::State(error)) => {
                     debug!(term = seen.term, %error, "could not begin a leader term yet");
-                    // Tried again after a pause, or at the next change.
+                    // Retry after a delay, or at the next change of leadership.
                     let _ = tokio::time::timeout(RETRY_DELAY, leadership.changed()).await;
                     if leadership.has_changed().is_err() {
                         return Ok(());
@@ -121,8 +120,8 @@ pub(crate) async fn run(shared: Arc<Shared>) -> Result<(), CorruptState> {
     }
 }
 
-/// Learns the cluster's id from what this member applied, if it has never led, because every member
-/// serves it to clients.
+/// Reads the cluster's id from this member's applied state. Every member serves the id to clients,
+/// even one that has never led.
 async fn learn_cluster_id(shared: &Shared) -> Result<(), CorruptState> {
     match shared.state.scan_stale(CLUSTER_ID_PREFIX.to_vec()).await {
         Ok(pairs) => {
@@ -135,8 +134,8 @@ async fn learn_cluster_id(shared: &Shared) -> Result<(), CorruptState> {
     Ok(())
 }
 
-/// Loads the durable state and secures windows behind everything that earlier leaders may have
-/// given. Only then does it return a leader state to serve with.
+/// Loads the durable state, and secures windows beyond everything that earlier leaders may have
+/// issued. Only then does it return a leader state to serve with.
 async fn begin_term(shared: &Shared, term: u64) -> Result<Arc<LeaderState>, TermError> {
     let known = DurableState::decode(shared.state.scan(PREFIX.to_vec()).await?)?;
     let mut facts = Vec::new();
@@ -168,8 +167,9 @@ async fn begin_term(shared: &Shared, term: u64) -> Result<Arc<LeaderState>, Term
     shared.state.write(facts.into_iter().map(Fact::into_write).collect(), term).await?;
     windows.are_durable(&mut counters);
     shared.set_cluster_id(cluster_id);
-    // Read once more: a leader term that ended by itself, in this very term of the group, may have left writes on
-    // their way. They are done by now, or never will be, because writes are done in their order.
+    // Read the state again. An earlier leader term that ended by itself, within this same Raft
+    // term, may have left writes in flight. Writes are applied in order, so by now they are done or
+    // never will be.
     let durable = DurableState::decode(shared.state.scan(PREFIX.to_vec()).await?)?;
 
     let now = shared.clock.awake();
@@ -180,7 +180,7 @@ async fn begin_term(shared: &Shared, term: u64) -> Result<Arc<LeaderState>, Term
         let heartbeat_ms = convert::last_heartbeat_ms(&store);
         match convert::stored_descriptor(store) {
             Ok(descriptor) => stores.resume(descriptor, heartbeat_ms, newest_ms, now),
-            // If the store were left out, its address and its id could be given to another store.
+            // Skipping the store would let another store take its address and its id.
             Err(error) => {
                 let (key, why) = (b"pd/store/".to_vec(), error.to_string());
                 return Err(CorruptState { key, why }.into());
@@ -251,7 +251,7 @@ async fn begin_term(shared: &Shared, term: u64) -> Result<Arc<LeaderState>, Term
     }))
 }
 
-/// Bounds that should be made durable next.
+/// The next bounds to persist.
 #[derive(Clone, Copy, Debug, Default)]
 struct Windows {
     timestamps: Option<u64>,
@@ -308,7 +308,7 @@ async fn serve_term(
     }
 }
 
-/// Keeps both sequences' windows ahead. Ends with the leader term.
+/// Keeps the windows of both sequences ahead, until the leader term ends.
 async fn keep_windows(leader_state: &LeaderState) {
     let mut interval = tokio::time::interval(WINDOW_INTERVAL);
     interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -330,8 +330,8 @@ async fn keep_windows(leader_state: &LeaderState) {
     }
 }
 
-/// Finds out whether a clock that has jumped ahead is right after all. Timestamps go on without it
-/// until then, so no leader term begins later for it.
+/// Checks whether a clock that has jumped ahead is correct after all. Until that is known,
+/// timestamps advance without it, so the check never delays the start of a term.
 async fn watch_clock(shared: &Shared, leader_state: &LeaderState) -> Infallible {
     let mut interval = tokio::time::interval(CLOCK_INTERVAL);
     interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -341,7 +341,7 @@ async fn watch_clock(shared: &Shared, leader_state: &LeaderState) -> Infallible 
         let at = Reading::of(&*leader_state.clock);
         let jump = {
             let guard = &mut leader_state.counters.lock().clock_guard;
-            // The guard's time advances in steps, also while nobody asks for timestamps.
+            // Advance the guard's time in small steps, even while no timestamps are requested.
             guard.time(at);
             guard.jump(at)
         };
@@ -352,7 +352,7 @@ async fn watch_clock(shared: &Shared, leader_state: &LeaderState) -> Infallible 
         let since = *jumped_at.get_or_insert(at.now);
         let members = shared.state.members().len();
         let others = if members > 1 { shared.clocks().await } else { Vec::new() };
-        // The only other member may be a learner, and be gone.
+        // The only other member may be a learner that is gone.
         let is_alone = members <= 2 && others.is_empty();
         if is_alone && at.now.millis_since(since) < LONE_JUMP_CONFIRM_MS {
             continue;
@@ -379,9 +379,10 @@ async fn watch_clock(shared: &Shared, leader_state: &LeaderState) -> Infallible 
     }
 }
 
-/// Moves time to that of a clock which has jumped ahead, and is right.
+/// Moves the time forward to a clock that has jumped, and has been confirmed.
 async fn follow_clock(leader_state: &LeaderState, at: Reading) {
-    // Nobody sets a barrier by the old time meanwhile, and no tool moves the time. One may have done so since `at`.
+    // Hold the lock, so that no barrier is set by the old time meanwhile, and no tool moves the
+    // time. A tool may have done so since `at`.
     let facts = leader_state.lock_facts().await;
     let Some(ahead_ms) = leader_state.counters.lock().clock_guard.jump(at) else { return };
     // After a failure the leader term is over.
@@ -396,9 +397,9 @@ fn clocks_of_stores(leader_state: &LeaderState) -> Vec<u64> {
     cluster.stores.clocks(&cluster.config.stores, leader_state.clock.awake())
 }
 
-/// Has another member lead when this one's lease does not come back. A leader that has asked another one to
-/// take over has no lease from then on. If the command came to nothing, it goes on to lead, and nobody is
-/// served.
+/// Transfers leadership if this member's lease does not return. A leader that has asked another
+/// member to take over has no lease from then on. If that request failed, it would keep leading and
+/// serve nothing.
 async fn watch_lease(shared: &Shared, leader_state: &LeaderState) -> Infallible {
     let mut interval = tokio::time::interval(LEASE_INTERVAL);
     interval.set_missed_tick_behavior(MissedTickBehavior::Delay);

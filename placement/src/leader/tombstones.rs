@@ -6,9 +6,9 @@ use crate::schedule::drain::is_draining;
 use crate::server::convert;
 use crate::state::Fact;
 
-/// Takes the stores out of the cluster that are to leave and have nothing left.
+/// Removes the draining stores that have become empty from the cluster.
 pub async fn tombstone_drained_stores(leader_state: &LeaderState) -> Result<(), LeaderError> {
-    // Examined first, because others read the map meanwhile.
+    // Check under the read lock first, so that others can keep reading the map.
     if !leader_state.cluster.read().stores.iter().any(is_draining) {
         return Ok(());
     }
@@ -18,7 +18,7 @@ pub async fn tombstone_drained_stores(leader_state: &LeaderState) -> Result<(), 
         return Ok(());
     }
     let guard = leader_state.lock_facts().await;
-    // Somebody may have decided otherwise meanwhile.
+    // A user may have cancelled the drain meanwhile.
     let still = |id| leader_state.cluster.read().stores.get(id).is_some_and(is_draining);
     let gone: Vec<_> = emptied.into_iter().filter(|store| still(store.id)).collect();
     if gone.is_empty() {

@@ -6,9 +6,9 @@ use esker_model::{ClusterVersion, MemberId, StoreId};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// What a leader knows of an upgrade, beside its gate.
+/// A leader's state of an upgrade, apart from its feature gate.
 pub(crate) struct UpgradeState {
-    /// As it is durable. Changed in a [`WriteGuard`](super::WriteGuard).
+    /// The durable floor. It is changed under a [`WriteGuard`](super::WriteGuard).
     pub floor: Mutex<ClusterVersion>,
     /// The last report of each store in this term.
     pub stores: Mutex<HashMap<StoreId, SealReport>>,

@@ -1,8 +1,9 @@
 //! The write lock on durable facts: a change is checked, made durable, and then applied in memory.
 //!
-//! A caller may hang up at any moment, and its future is dropped then. If that happened between the write and
-//! memory, a barrier could be durable and hold nothing back. So both are done by a task of their own, which has
-//! the lock until memory shows the change. There is one such task for each lock at most.
+//! A caller may hang up at any moment, which drops its future. If that happened between the write
+//! and the update of memory, a barrier could be durable and yet hold nothing back. So both steps
+//! run in a separate task, which holds the lock until memory shows the change. There is at most one
+//! such task for each lock.
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -14,8 +15,8 @@ use super::{Facts, LeaderError, LeaderState};
 use crate::etcd::EtcdPairs;
 use crate::state::{Fact, StateError};
 
-/// Attempts at one durable write whose outcome is unknown. A fact does not depend on the state
-/// before it, so writing it twice in the same term has the effect of writing it once.
+/// How many times a durable write with an unknown outcome is attempted. A fact does not depend on
+/// the previous state, so writing it twice in one term has the same effect as writing it once.
 const WRITE_ATTEMPTS: usize = 3;
 
 /// The right to change durable facts. It is held from the check of a change until memory shows it, so that two
@@ -34,8 +35,9 @@ impl<T> Deref for WriteGuard<T> {
 }
 
 impl<T: Send + 'static> WriteGuard<T> {
-    /// Makes facts durable, if there are any, and then has `show` put them into memory. Once this is polled, it
-    /// goes on without its caller. Returns the guard. After a failure the leader term is over.
+    /// Makes `facts` durable, if there are any, and then calls `show` to apply them in memory. Once
+    /// polled, this continues even if its caller is dropped. Returns the guard. A failure ends the
+    /// leader term.
     pub async fn commit(
         mut self,
         facts: Vec<Fact>,
@@ -58,12 +60,12 @@ impl<T: Send + 'static> WriteGuard<T> {
 }
 
 impl LeaderState {
-    /// Waits for the lock to change durable facts, of stores and rules as well.
+    /// Acquires the lock for changing durable facts, including stores and rules.
     pub async fn lock_facts(&self) -> WriteGuard {
         self.lock_for_write(&self.facts).await
     }
 
-    /// The same for the pairs of etcd's protocol.
+    /// Acquires the lock for changing the pairs of etcd's protocol.
     pub async fn lock_etcd(&self) -> WriteGuard<EtcdPairs> {
         self.lock_for_write(&self.etcd).await
     }
@@ -73,15 +75,16 @@ impl LeaderState {
         WriteGuard { leader_state, held: Arc::clone(lock).lock_owned().await }
     }
 
-    /// Makes facts durable in this term. When the outcome stays unknown, memory and disk may
-    /// differ. So the leader term ends, and the next one reads the disk.
+    /// Makes facts durable in this term. If the outcome stays unknown, memory and disk may differ.
+    /// The leader term then ends, and the next one reloads from disk.
     ///
-    /// Whoever may be dropped while the leader term goes on uses [`WriteGuard::commit`].
+    /// A caller that may be dropped during the term must use [`WriteGuard::commit`] instead.
     pub(super) async fn write(&self, facts: Vec<Fact>) -> Result<(), LeaderError> {
         let writes: Vec<_> = facts.into_iter().map(Fact::into_write).collect();
         for _ in 0..WRITE_ATTEMPTS {
             let written = tokio::select! {
-                // The next leader term may have read the disk already, in this very term of the group.
+                // Check for the end of the term first. The next leader term may already have read
+                // the disk, within this same Raft term.
                 biased;
                 () = self.ended() => return Err(self.deposed()),
                 written = self.state.write(writes.clone(), self.term) => written,

@@ -1,19 +1,18 @@
-//! Bounds of regions on which clients rely. Scans of published clients end there, because the client
-//! asks no further region, or because nothing can follow. So a region that begins at such a bound is
-//! merged into none before it.
+//! Region boundaries on which clients rely. Scans of published clients end there, either because
+//! the client asks no further region, or because nothing can follow. So regions are never merged
+//! across such a boundary.
 
 use bytes::Bytes;
 use esker_model::limits::KEYS_TOP;
 
-/// The first byte of a raw key of a key space, and that of a transactional one. The key space's id
-/// follows, in three bytes.
+/// The first byte of a keyspace's raw keys, and that of its transactional keys. The keyspace's
+/// three-byte id follows.
 const MODES: [u8; 2] = *b"rx";
-/// The memcomparable form of the four bytes with which a key space begins ends like this.
+/// The suffix that the memcomparable encoding adds to a keyspace's four-byte prefix.
 const END_OF_FOUR: [u8; 5] = [0, 0, 0, 0, 0xfb];
 
-/// The bounds of the raw and of the transactional keys of a key space, in the memcomparable form in
-/// which regions have their bounds, and in key order. The second of each is where the next key space
-/// begins.
+/// The start and end of a keyspace's raw keys, and of its transactional keys, in key order. They
+/// are in the memcomparable form of region boundaries. Each end is the start of the next keyspace.
 pub fn of_keyspace(id: u32) -> [Bytes; 4] {
     let bound = |mode: u8, id: u32| {
         let [_, high, middle, low] = id.to_be_bytes();
@@ -23,8 +22,8 @@ pub fn of_keyspace(id: u32) -> [Bytes; 4] {
     [bound(raw, id), bound(raw, id + 1), bound(transactional, id), bound(transactional, id + 1)]
 }
 
-/// Whether clients may rely on a region that begins at `bound`. A region of a client without key
-/// spaces may begin at a key that looks the same. It is left alone as well, which costs nothing.
+/// Whether clients may rely on a region beginning at `bound`. A client without keyspaces may have a
+/// region that begins at a key of the same form. That boundary is kept too, which costs nothing.
 pub fn is_fixed(bound: &[u8]) -> bool {
     let begins_keyspace = |bound: &[u8]| match bound.split_first_chunk::<4>() {
         Some(([mode, ..], rest)) => MODES.contains(mode) && *rest == END_OF_FOUR,

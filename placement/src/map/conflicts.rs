@@ -1,8 +1,8 @@
 //! Range conflicts: region heartbeats that contradict the map, because two leaders claim the same keys.
 //!
-//! The map never shows a key in two regions. It keeps what it knows, and refuses the other report. That is
-//! right for a report that comes late. But where a leader goes on to say it, something is wrong with one of
-//! the stores, and a user is to hear of it.
+//! The map never shows a key in two regions. It keeps what it knows, and refuses the other report.
+//! That is correct for a late report. But if a leader keeps repeating it, something is wrong with
+//! one of the stores, and a user should be told.
 
 use std::collections::BTreeMap;
 
@@ -10,31 +10,31 @@ use esker_model::{KeyRange, RegionId, RegionReport, StoreId, Time};
 
 use super::CLAIM_MS;
 
-/// The most of them that are kept.
+/// The maximum number of conflicts that are tracked.
 const MAX_CONFLICTS: usize = 256;
-/// A report is one of these when it was refused, and refused again so much later.
+/// A refused report counts as a conflict once it is refused again this much later.
 const REPEATED_AFTER_MS: u64 = 5_000;
 
-/// A region whose reports contradict what is known of another.
+/// A region whose reports contradict another known region.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Conflict {
     pub region: RegionId,
-    /// The store that leads it, as it says.
+    /// The store that claims to lead it.
     pub store: StoreId,
-    /// The keys that it has, as it says.
+    /// The keys that it claims.
     pub range: KeyRange,
-    /// The region that placement knows to have some of these keys.
+    /// The region that placement knows to hold some of these keys.
     pub known: RegionId,
     since: Time,
     heard: Time,
 }
 
-/// All of them, by the regions that are refused.
+/// All conflicts, keyed by the refused region.
 #[derive(Debug, Default)]
 pub(super) struct Conflicts(BTreeMap<RegionId, Conflict>);
 
 impl Conflicts {
-    /// A report was refused because of what is known of a region.
+    /// Records that a report was refused because it contradicts the region `known`.
     pub fn refused(&mut self, report: &RegionReport, known: RegionId, now: Time) {
         let region = report.region.id;
         let before = self.0.get(&region).filter(|before| before.is_recent(now));
@@ -49,12 +49,12 @@ impl Conflicts {
         self.0.insert(region, Conflict { region, store, range, known, since, heard: now });
     }
 
-    /// A report of the region was accepted.
+    /// Clears a region's conflict, because one of its reports was accepted.
     pub fn settled(&mut self, region: RegionId) {
         self.0.remove(&region);
     }
 
-    /// Those that go on.
+    /// The conflicts that persist.
     pub fn iter(&self, now: Time) -> impl Iterator<Item = &Conflict> {
         self.0.values().filter(move |conflict| {
             let lasted = conflict.heard.millis_since(conflict.since);

@@ -4,15 +4,15 @@
 use esker_model::StoreId;
 use esker_model::labels::{canonical_key, is_same};
 
-/// What an operator wants of a store.
+/// The state that a user wants a store to be in.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum StoreState {
     /// It serves and takes replicas.
     #[default]
     Up,
-    /// It is being emptied: its replicas move elsewhere. When nothing is left on it, it leaves the cluster.
+    /// It is being drained: its replicas move elsewhere. Once it is empty, it leaves the cluster.
     Offline,
-    /// It left permanently. Its id never comes back.
+    /// It has left permanently. Its id is never reused.
     Tombstone,
 }
 
@@ -23,16 +23,17 @@ pub struct Label {
     pub value: String,
 }
 
-/// How far a store's durable state had come. It only grows, so less means an older copy.
+/// The progress of a store's durable state. It only grows, so a lower stamp reveals an older copy.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StoreStamp {
-    /// Drawn when the store's directory was first used. Zero from stores that do not report it.
+    /// A random number drawn when the store's directory was first used. Zero from stores that do
+    /// not report it.
     pub lineage: u64,
-    /// How often the directory was started.
+    /// How many times the store has started from this directory.
     pub generation: u64,
-    /// How many changes its log holds durably.
+    /// The log engine's durable sequence number.
     pub log_sequence: u64,
-    /// Drawn at each start.
+    /// A random number drawn at each start.
     pub start: u64,
 }
 
@@ -58,7 +59,8 @@ pub struct StoreDescriptor {
     pub peer_address: String,
     pub status_address: String,
     pub state: StoreState,
-    /// Those that the store was started with. [`Store::labels`](super::Store::labels) are the ones that count.
+    /// The labels that the store was started with. The effective ones are
+    /// [`Store::labels`](super::Store::labels).
     pub labels: Vec<Label>,
     pub version: String,
     pub git_hash: String,
@@ -68,15 +70,17 @@ pub struct StoreDescriptor {
     pub stamp: StoreStamp,
 }
 
-/// What operators have set of a store. Durable, and kept apart from the descriptor: the store's next start
-/// changes nothing of it.
+/// The settings that users have made for a store. They are durable, and kept apart from the
+/// descriptor, so that the store's next start does not change them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StoreSettings {
-    /// Labels that win over those of the store's start. One with an empty value takes the label away.
+    /// Labels that override those that the store was started with. An empty value removes the
+    /// label.
     pub labels: Vec<Label>,
-    /// The store that gets what this one has when it is emptied, as far as that is a good place for it.
+    /// The store that receives this one's replicas when it is drained, as far as the rules allow.
     pub successor: Option<StoreId>,
-    /// The store is a tombstone that lists leave out. Placement still knows its id, so it cannot come back.
+    /// Whether the store is a tombstone that lists omit. Placement still knows its id, so it cannot
+    /// return.
     pub is_pruned: bool,
 }
 
@@ -87,12 +91,13 @@ impl StoreSettings {
         self.labels.push(label);
     }
 
-    /// The labels that count for a store that was started with these.
+    /// The effective labels of a store that was started with `started`.
     pub(super) fn over(&self, started: &[Label]) -> Vec<Label> {
         let is_set = |label: &&Label| self.labels.iter().any(|set| is_same(&set.key, &label.key));
         let started = started.iter().filter(|label| !is_set(label));
         let set = self.labels.iter().filter(|label| !label.value.is_empty());
-        // The descriptor keeps the store's spelling, by which an earlier release matches its rules.
+        // Canonicalise only here. The descriptor keeps the store's spelling, by which an earlier
+        // release matches its rules.
         let canonical = |label: &Label| Label {
             key: canonical_key(&label.key),
             value: label.value.trim().to_owned(),

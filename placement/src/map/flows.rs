@@ -1,14 +1,15 @@
 //! Traffic statistics: the read and write rates of each region, and their sums at each store.
 //!
-//! Flows in: the reports of regions' leaders, as the map has accepted them. Flows out: what happens to a
-//! region in a second, the sums for each store, and the regions of a store with most of it. All of this is
-//! kept up to date with each report, so that no scheduler has to examine all regions.
+//! The input is the reports of region leaders that the map has accepted. The outputs are each
+//! region's rates, the sums for each store, and each store's busiest regions. Every report keeps
+//! all of these up to date, so that no scheduler has to examine all regions.
 //!
-//! Leaders report what was read and written since their last report. Schedulers get an exponential moving
-//! average of that, because a burst of some seconds is no reason to move a region. It lags the load by minutes,
-//! so operators are shown the exact rates of the last report instead: see [`measured`].
+//! Leaders report what was read and written since their last report. Schedulers get an exponential
+//! moving average of that, because a burst of a few seconds is no reason to move a region. The
+//! average lags the load by minutes, so users are shown the exact rates of the last report instead:
+//! see [`measured`].
 //!
-//! A region's leader does all that clients ask for. What is written, every replica with data writes.
+//! A region's leader serves all client requests. Every replica with data applies all writes.
 
 mod measured;
 
@@ -20,10 +21,10 @@ pub use self::measured::{MeasuredFlows, Measurement};
 
 /// The time constant of the moving average, in milliseconds.
 const AVERAGING_WINDOW_MS: u64 = 30_000;
-/// Regions with most traffic that are kept for each store.
+/// How many of its busiest regions are tracked for each store.
 const MAX_BUSIEST: usize = 32;
 
-/// What happens in a second.
+/// Read and write rates, per second.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Flow {
     pub requests: u64,
@@ -33,7 +34,7 @@ pub struct Flow {
     pub keys_written: u64,
 }
 
-/// A store with less than this of something in a second is not busy with it, and nothing is moved for it.
+/// The rates at which a store counts as busy. Below them, no data is moved to balance that load.
 pub const BUSY_THRESHOLD: Flow = Flow {
     requests: 5_000,
     bytes_read: 128 << 20,
@@ -53,7 +54,7 @@ impl Flow {
         }
     }
 
-    /// How much work this is for the leader: thousandths of what makes a store busy.
+    /// The work that this load is for the leader, in thousandths of the busy threshold.
     fn for_leader(self) -> u64 {
         let requests = self.requests.saturating_mul(1_000) / BUSY_THRESHOLD.requests;
         let bytes = self.bytes_read.saturating_mul(1_000) / BUSY_THRESHOLD.bytes_read;
@@ -61,19 +62,19 @@ impl Flow {
         requests.max(bytes).max(keys)
     }
 
-    /// The same for each replica with data.
+    /// The work that this load is for each replica with data, in thousandths of the busy threshold.
     fn for_replica(self) -> u64 {
         let bytes = self.bytes_written.saturating_mul(1_000) / BUSY_THRESHOLD.bytes_written;
         bytes.max(self.keys_written.saturating_mul(1_000) / BUSY_THRESHOLD.keys_written)
     }
 }
 
-/// The regions with most traffic on one store, in no order.
+/// The busiest regions on one store, unordered.
 #[derive(Clone, Debug, Default)]
 struct Busiest(Vec<(u64, RegionId)>);
 
 impl Busiest {
-    /// Takes in how much work a region is for the store now.
+    /// Updates the work that a region is for the store.
     fn record(&mut self, region: RegionId, work: u64) {
         let known = self.0.iter().position(|(_, known)| *known == region);
         match known {
@@ -93,7 +94,7 @@ impl Busiest {
         }
     }
 
-    /// The one with most comes first.
+    /// The regions, busiest first.
     fn in_order(&self) -> Vec<RegionId> {
         let mut regions = self.0.clone();
         regions.sort_unstable_by(|one, other| other.cmp(one));
@@ -101,23 +102,23 @@ impl Busiest {
     }
 }
 
-/// What happens on one store.
+/// The traffic of one store.
 #[derive(Clone, Debug, Default)]
 struct AtStore {
-    /// All that clients ask of the regions that the store leads.
+    /// The total load of the regions that the store leads.
     led: Flow,
-    /// What is written to the replicas with data; nothing else counts.
+    /// The total load of the store's replicas with data. Only its writes are this store's work.
     held: Flow,
     busiest_led: Busiest,
     busiest_held: Busiest,
 }
 
-/// What happens on each store.
+/// The traffic of every store.
 #[derive(Debug, Default)]
 struct AtStores(HashMap<StoreId, AtStore>);
 
 impl AtStores {
-    /// Counts what happens to a region now at its stores, and no more what was counted before.
+    /// Replaces a region's contribution `before` by `now` in the sums of its stores.
     fn count(&mut self, region: RegionId, known: &Known, before: Flow, now: Flow) {
         let changed =
             |sum: Flow| sum.with(before, u64::saturating_sub).with(now, u64::saturating_add);
@@ -136,24 +137,24 @@ impl AtStores {
     }
 }
 
-/// What is known of one region.
+/// The traffic of one region.
 #[derive(Clone, Debug)]
 struct Known {
     flow: Flow,
-    /// Boxed, because the nodes of the tree are often half empty.
+    /// Boxed, because the tree's nodes are often half empty.
     measurement: Option<Box<Measurement>>,
     leader: StoreId,
-    /// The stores that have its data.
+    /// The stores that hold its data.
     holders: Box<[StoreId]>,
     /// When it was last reported by this leader.
     heard: Time,
 }
 
-/// What happens to all regions, and on all stores.
+/// The traffic of all regions and stores.
 #[derive(Debug, Default)]
 pub struct Flows {
-    /// In a tree, because there may be a million of them, and a hash table would stop everybody for a moment
-    /// whenever it grows.
+    /// A tree, because there may be a million regions, and a hash table would block all readers for
+    /// a moment whenever it grew.
     regions: BTreeMap<RegionId, Known>,
     stores: AtStores,
     /// The sums of the measurements, in thousandths.
@@ -161,12 +162,12 @@ pub struct Flows {
 }
 
 impl Flows {
-    /// As [`Flows::take`], but a region is entered only once something happens to it. `before` is when the same store
-    /// last reported it, unless it was quiescent then.
+    /// Like [`Flows::take`], but a region gets an entry only once it has traffic. `before` is when
+    /// the same store last reported it, unless it was quiescent then.
     ///
-    /// A new leader of placement may hear of a million regions that nobody uses, and all of them quiesce ten
-    /// seconds later. If each were entered and forgotten, the allocator would sort all that memory during the next
-    /// rounds.
+    /// A new placement leader may hear of a million unused regions, all of which quiesce ten
+    /// seconds later. If each were entered and then removed, the allocator would spend the next
+    /// rounds sorting all that freed memory.
     pub fn take_if_used(&mut self, report: &RegionReport, before: Option<Time>, now: Time) {
         if !self.regions.contains_key(&report.region.id) {
             let traffic = report.traffic;
@@ -181,7 +182,7 @@ impl Flows {
             if counts == [0; 6] {
                 return;
             }
-            // Nothing had happened to it until then.
+            // The region had no traffic until then, so its average starts there.
             if let Some(before) = before {
                 self.take(report, before);
             }
@@ -190,18 +191,19 @@ impl Flows {
         self.measure(report, before, now);
     }
 
-    /// Takes in a report that the map has accepted.
+    /// Applies a report that the map has accepted.
     pub fn take(&mut self, report: &RegionReport, now: Time) {
         let (region, leader) = (report.region.id, report.leader.store);
         if report.rests {
-            // Nobody uses it, and there may be very many such regions.
+            // The region is idle, and there may be very many such regions.
             self.forget(region);
             return;
         }
         let has_data = report.region.peers.iter().filter(|peer| !peer.witness);
         let holders = has_data.map(|peer| peer.store);
         let known = self.regions.get_mut(&region);
-        // Most reports come from the same leader of the same replicas, and there are very many.
+        // The fast path: most reports come from the same leader with the same replicas, and there
+        // are very many.
         if let Some(known) = known
             && known.leader == leader
             && holders.clone().eq(known.holders.iter().copied())
@@ -218,7 +220,8 @@ impl Flows {
             Some(known) if known.leader == leader => {
                 averaged(known.flow, report, now.millis_since(known.heard))
             }
-            // Another leader counts from when it began to lead, and not from the last report.
+            // A new leader counts from the start of its leadership, not from the last report, so
+            // keep the old average.
             Some(known) => known.flow,
             None => Flow::default(),
         };
@@ -226,20 +229,20 @@ impl Flows {
         self.insert(region, Known { flow, measurement, leader, holders, heard: now });
     }
 
-    /// A region has been split, and this is the first that is heard of a part of it. Nothing is known of what happens
-    /// to the parts, so each gets half. If they counted for nothing until they have reported twice, their store would
-    /// seem to be idle, and get the load of others.
+    /// Handles the first report of a part of a split region. The parts' loads are unknown, so each
+    /// gets half. If they counted as idle until they had reported twice, their store would look
+    /// idle too, and be given other stores' load.
     pub fn on_split(&mut self, whole: RegionId, part: &RegionReport, now: Time) {
         let Some(known) = self.remove(whole) else { return };
         let flow = known.flow.with(known.flow, |all, _| all / 2);
-        // Half is a guess, which operators are not shown.
+        // Half is a guess, which users are not shown.
         let remainder = Known { flow, measurement: None, ..known };
         let new = Known { leader: part.leader.store, heard: now, ..remainder.clone() };
         self.insert(whole, remainder);
         self.insert(part.region.id, new);
     }
 
-    /// Forgets a region that is not in the map any more.
+    /// Forgets a region that is no longer in the map.
     pub fn forget(&mut self, region: RegionId) {
         self.remove(region);
     }
@@ -251,52 +254,54 @@ impl Flows {
         Some(known)
     }
 
-    /// Takes in a region that is not known.
+    /// Adds a region that has no entry.
     fn insert(&mut self, region: RegionId, known: Known) {
         self.stores.count(region, &known, Flow::default(), known.flow);
         self.measured_stores.count(region, &known, Flow::default(), known.measured());
         self.regions.insert(region, known);
     }
 
-    /// What happens to a region.
+    /// A region's average rates.
     pub fn of(&self, region: RegionId) -> Flow {
         self.regions.get(&region).map_or_else(Flow::default, |known| known.flow)
     }
 
-    /// What clients ask of the regions that a store leads.
+    /// The total load of the regions that a store leads.
     pub fn led_by(&self, store: StoreId) -> Flow {
         self.stores.get(store).map_or_else(Flow::default, |at| at.led)
     }
 
-    /// What happens to the regions of which a store has the data. Only what is written counts there.
+    /// The total load of the regions whose data a store holds. Only the writes are that store's
+    /// work.
     pub fn held_by(&self, store: StoreId) -> Flow {
         self.stores.get(store).map_or_else(Flow::default, |at| at.held)
     }
 
-    /// Some of the regions that a store leads: those of which clients ask most. The busiest comes first.
+    /// The regions led by a store that have the most client load, busiest first.
     pub fn busiest_led(&self, store: StoreId) -> Vec<RegionId> {
         self.stores.get(store).map_or_else(Vec::new, |at| at.busiest_led.in_order())
     }
 
-    /// The same of those of which a store has the data, by what is written.
+    /// The regions held by a store that have the most writes, busiest first.
     pub fn busiest_held(&self, store: StoreId) -> Vec<RegionId> {
         self.stores.get(store).map_or_else(Vec::new, |at| at.busiest_held.in_order())
     }
 }
 
-/// The average when a leader reports what has happened in the last `millis`.
+/// The new average after a report that covers the last `millis`.
 fn averaged(before: Flow, report: &RegionReport, millis: u64) -> Flow {
     let traffic = report.traffic;
-    // What is known counts as if it had lasted for the whole averaging window.
+    // The old average is weighted as if it had lasted for the whole averaging window.
     let all = AVERAGING_WINDOW_MS + millis;
     // `since` is in thousandths.
     let average = |before: u64, since: u64| {
         let sum = before.saturating_mul(AVERAGING_WINDOW_MS).saturating_add(since);
-        // Towards what is new. Otherwise many regions with few requests each would seem to have none.
+        // Round towards the new value. Otherwise many regions with few requests each would appear
+        // to have none.
         if since > before.saturating_mul(millis) { sum.div_ceil(all) } else { sum / all }
     };
     let counted = |before: u64, since: u64| average(before, since.saturating_mul(1_000));
-    // This one comes as an average.
+    // The request rate is already reported as an average.
     let requests = traffic.requests_per_second.unwrap_or(before.requests);
     Flow {
         requests: average(before.requests, requests.saturating_mul(millis)),
@@ -325,7 +330,7 @@ mod tests {
             Self { flows: Flows::default(), now: Time::from_millis(1_000) }
         }
 
-        /// So many reports of a region that writes so many bytes a second.
+        /// Sends `times` reports of a region that writes `bytes` per second.
         fn report(&mut self, region: &dyn Fn() -> ReportBuilder, bytes: u64, times: usize) {
             for _ in 0..times {
                 self.now = self.now.plus_millis(SECONDS * 1_000);
@@ -368,7 +373,7 @@ mod tests {
         let mut scene = Scene::new();
         let region = || report(1, "", "").voters(&[1, 2, 3]);
         scene.report(&region, 1_000_000, 30);
-        // The new leader has counted for a moment only.
+        // The new leader has counted for only a moment.
         scene.report(&|| region().leader(2), 0, 1);
         assert!(is_about(scene.written(2).0, 1_000_000), "{:?}", scene.written(2));
         assert_eq!(scene.written(1).0, 0);
@@ -409,7 +414,7 @@ mod tests {
         for round in 0..2 {
             for id in 1..=200 {
                 let mut region = report(id, &key(id), &key(id + 1)).voters(&[1, 2, 3]).build();
-                // The numbers have no order.
+                // The rates are unrelated to the ids.
                 region.traffic.requests_per_second = Some(id * 7_919 % 200 * 100);
                 scene.flows.take(&region, scene.now.plus_millis(round * 10_000));
             }

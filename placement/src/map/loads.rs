@@ -1,21 +1,21 @@
-//! Store loads: the replicas, leaders and bytes of each store. They are counted as the reports come in, so that no
-//! scheduler walks over all regions. Read and write rates are in [`super::flows`].
+//! Store loads: the replicas, leaders and bytes of each store. They are counted as the reports come
+//! in, so that no scheduler has to scan all regions. Read and write rates are in [`super::flows`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use esker_model::{RegionId, RegionReport, StoreId};
 
-/// The replicas and leaders on one store, counted over the whole map. The sets are in order, because
-/// schedulers examine a part of them each time.
+/// The replicas and leaders on one store, counted over the whole map. The sets are ordered, because
+/// schedulers sample a different part of them each time.
 #[derive(Clone, Debug, Default)]
 pub struct StoreLoad {
     pub leaders: BTreeSet<RegionId>,
     pub replicas: BTreeSet<RegionId>,
-    /// Bytes of all replicas with data, as their leaders estimate them.
+    /// The total size of the replicas with data, as their leaders estimate it.
     pub size: u64,
-    /// Bytes of the regions that the store leads.
+    /// The total size of the regions that the store leads.
     pub led_size: u64,
-    /// Replicas that their leaders report as not caught up.
+    /// The number of replicas that their leaders report as not caught up.
     pub pending: usize,
 }
 
@@ -46,7 +46,7 @@ impl Loads {
         load.led_size = load.led_size.saturating_add(size);
     }
 
-    /// Takes back what [`Loads::add`] has counted, and [`Loads::change`] after it.
+    /// Subtracts what [`Loads::add`], and any later [`Loads::change`], counted for a region.
     pub fn remove(&mut self, report: &RegionReport) {
         let (id, size) = (report.region.id, report.approximate_size);
         for peer in &report.region.peers {
@@ -64,7 +64,7 @@ impl Loads {
         }
     }
 
-    /// Counts another size of a region whose replicas, pending ones and leader are the same as before.
+    /// Updates the size of a region whose replicas, pending replicas and leader are unchanged.
     pub fn change(&mut self, report: &RegionReport, size_before: u64) {
         let size = report.approximate_size;
         if size == size_before {

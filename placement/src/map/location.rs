@@ -12,24 +12,24 @@ use thiserror::Error;
 
 use super::Label;
 
-/// Labels that say where a store is.
+/// The maximum number of location labels.
 const MAX_LOCATION_LABELS: usize = 8;
-/// The level below those of all labels, at which the host of a store's address is its place.
+/// The level below all labels, at which a store's location is the host in its address.
 const ADDRESS_LEVEL: usize = MAX_LOCATION_LABELS;
 const LEVELS: usize = ADDRESS_LEVEL + 1;
-/// The labels of a site for which nothing else was set.
+/// The default location labels.
 const DEFAULT_LABELS: [&str; 3] = ["zone", "rack", "host"];
 
-/// The labels that say where a store is, from the largest place to the smallest. A rack of one zone is another
-/// place than a rack of the same name in another zone.
+/// The cluster's location labels, from the largest failure domain to the smallest. Racks with the
+/// same name in different zones are different locations.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Site {
     labels: Vec<String>,
-    /// Whether a level can make one store a better place than another.
+    /// For each level, whether it can make one store a better choice than another.
     in_use: [bool; LEVELS],
 }
 
-/// Why some labels cannot say where stores are.
+/// Why a list of location labels is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum SiteError {
     #[error("the location label `{label}` is given twice")]
@@ -40,17 +40,17 @@ pub enum SiteError {
     Empty,
 }
 
-/// Where a store is: for each of the site's labels a number that stands for the value. Zero: the store does not
-/// say. The last number stands for the host of its address.
+/// A store's location: a hash of its value for each location label, or zero if it lacks the label.
+/// The last element is for the host in its address.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Place([u64; LEVELS]);
 
-/// How near a replica is to others of its region. Less is better.
+/// How close a replica is to the other replicas of its region. Lower is better.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Proximity {
-    /// Others in the same place of the kind in which no two are to be.
+    /// How many of them share its location at the isolation level.
     isolated: u16,
-    /// Others in the same place, for each level.
+    /// How many of them share its location at each level.
     shared: [u16; LEVELS],
 }
 
@@ -61,7 +61,7 @@ impl Default for Site {
 }
 
 impl Site {
-    /// A site whose places have these labels, from the largest to the smallest.
+    /// A site with these location labels, from the largest failure domain to the smallest.
     pub fn new(labels: Vec<String>) -> Result<Self, SiteError> {
         if labels.len() > MAX_LOCATION_LABELS {
             return Err(SiteError::TooMany { count: labels.len() });
@@ -76,22 +76,22 @@ impl Site {
         Ok(Self { labels, in_use: Default::default() })
     }
 
-    /// The labels, from that of the largest places to that of the smallest.
+    /// The labels, from the largest failure domain to the smallest.
     pub fn labels(&self) -> &[String] {
         &self.labels
     }
 
-    /// The number of a label among them.
+    /// The index of a location label.
     pub fn level(&self, label: &str) -> Option<usize> {
         self.labels.iter().position(|known| is_same(known, label))
     }
 
-    /// Whether it matters which stores have the replicas of a region.
+    /// Whether the choice of stores for a region's replicas affects their isolation.
     pub fn has_locations(&self) -> bool {
         self.in_use.contains(&true)
     }
 
-    /// Where a store with these labels and this address is.
+    /// The location of a store with these labels and this address.
     pub(super) fn place(&self, labels: &[Label], address: &str) -> Place {
         let mut place = Place::default();
         place.0[ADDRESS_LEVEL] = match host(address) {
@@ -105,7 +105,7 @@ impl Site {
         place
     }
 
-    /// Takes in where all stores are.
+    /// Determines which levels are in use, given the locations of all stores.
     pub(super) fn detect_used_labels(&mut self, places: impl Iterator<Item = Place>) {
         self.in_use = Default::default();
         let (mut stores, mut hosts) = (0, HashSet::new());
@@ -116,12 +116,12 @@ impl Site {
                 *in_use |= number != 0;
             }
         }
-        // With a single host, or one for each store, every choice of stores is as good as any other.
+        // With a single host, or one for each store, every choice of stores is equally good.
         self.in_use[ADDRESS_LEVEL] = (2..stores).contains(&hosts.len());
     }
 
-    /// How near a place is to others. `isolation` is the level at which no two are to be in the same place. A
-    /// store that does not say where it is may be beside any other.
+    /// How close a location is to `others`. `isolation` is the level at which all should differ. A
+    /// store that lacks a label is assumed to share that level with every other store.
     pub fn nearness(
         &self,
         place: Place,
@@ -143,8 +143,8 @@ impl Site {
     }
 }
 
-/// A number for the value of a label. Two values with the same number would count as one place, which with 64 bits
-/// does not happen.
+/// Hashes a label's value. Two values with the same hash would count as one location, which is
+/// negligible with 64 bits.
 fn number(value: &str) -> u64 {
     let mut hasher = DefaultHasher::new();
     value.hash(&mut hasher);
@@ -170,7 +170,7 @@ mod tests {
             |isolation| places.map(|place| site.nearness(here, std::iter::once(place), isolation));
         assert!(near(None).windows(2).all(|two| two[0] > two[1]), "{:?}", near(None));
         assert_eq!(near(None)[3], Proximity::default());
-        // That two are on one rack counts before all else.
+        // With isolation by rack, sharing a rack outweighs everything else.
         let rack = near(site.level("rack"));
         assert_eq!(rack.map(|near| near.isolated), [1, 1, 0, 0]);
         assert!(rack.windows(2).all(|two| two[0] > two[1]), "{rack:?}");

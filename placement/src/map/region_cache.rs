@@ -1,22 +1,23 @@
-//! The region cache: routing that one leader of placement persists for the next.
+//! The region cache: routing that one placement leader persists for the next.
 //!
-//! A new leader has no map. It is made of what the regions' leaders report, and where there are very many
-//! of them, it takes many seconds until all have. So each leader makes durable which region has which keys
-//! and which replica leads it, and the next one serves clients from that.
+//! A new leader starts with an empty map, and builds it from the reports of region leaders. With
+//! very many regions that takes many seconds. So each leader persists every region's keys and
+//! leader, and the next one serves clients from those records.
 //!
-//! It is only ever a hint, and it may be out of date:
+//! The cache is only a hint, and may be out of date:
 //!
-//! - A report takes the place of everything that is cached of its keys.
-//! - Clients are not served a region whose store has not been heard of yet. It may have died together with
-//!   the last leader of placement. Any other store knows better where something is out of date, and says so
-//!   to the client.
-//! - Nothing is served any more after [`CACHE_TTL_MS`]. By then every leader that lives has reported.
+//! - A report replaces everything that is cached for its keys.
+//! - A region is not served until its leader's store has been heard from, because that store may
+//!   have died with the last placement leader. A live store corrects outdated routing itself, by
+//!   telling the client.
+//! - Nothing is served after [`CACHE_TTL_MS`]. By then every live leader has reported.
 //! - No scheduler sees it.
 //!
-//! What is left after that time is of regions without a leader. So these are found, too.
+//! Any region that is still cached after that time has no leader, so the cache also detects those.
 //!
-//! Flows in: the records, once, and which regions have changed since. Flows out: responses, and the regions
-//! whose records are to be written. The records themselves are in `state/records.rs`.
+//! The inputs are the records, read once, and the regions that have changed since. The outputs are
+//! responses, and the regions whose records must be written. The records themselves are in
+//! `state/records.rs`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -27,10 +28,10 @@ use esker_model::{KeyRange, Peer, Region, RegionId, RegionReport, Time, Traffic}
 
 use super::CLAIM_MS;
 
-/// How long cached regions are served: as long as a report holds that is not repeated.
+/// How long cached regions are served. It is as long as an unrepeated report stays valid.
 const CACHE_TTL_MS: u64 = CLAIM_MS;
 
-/// A report that says nothing of a region but who leads it.
+/// A report that holds only a region and its leader.
 pub fn bare(region: Region, leader: Peer) -> RegionReport {
     RegionReport {
         region,
@@ -46,26 +47,27 @@ pub fn bare(region: Region, leader: Peer) -> RegionReport {
     }
 }
 
-/// What an earlier leader of placement knew of the regions that nobody has reported to this one, and what
-/// the next leader is to know.
+/// The regions that an earlier placement leader knew and that have not yet been reported to this
+/// one, and the records that must be updated for the next leader.
 #[derive(Debug, Default)]
 pub struct RegionCache {
-    /// By their first keys. They overlap neither each other nor a region of the map.
+    /// The cached regions, keyed by start key. They overlap neither each other nor a region of the
+    /// map.
     by_start: BTreeMap<Bytes, Arc<RegionReport>>,
     starts: BTreeMap<RegionId, Bytes>,
     /// When the first of them was cached.
     since: Option<Time>,
-    /// Whether they are no longer served.
+    /// Whether the cache has expired, and is no longer served.
     is_over: bool,
-    /// Regions whose records are not as the map has them.
+    /// The regions whose records differ from the map.
     unsaved: BTreeSet<RegionId>,
-    /// Where among these the next write begins, so that each has its turn.
+    /// The position in `unsaved` at which the next write starts, so that no region is starved.
     next: RegionId,
 }
 
 impl RegionCache {
-    /// Takes in a record. Where two of them have the same keys, because the leader before was deposed
-    /// between two writes, the later version is right.
+    /// Loads a record. Two records overlap if the previous leader was deposed between two writes,
+    /// and then the one with the later version wins.
     pub fn restore(&mut self, report: RegionReport, now: Time) {
         self.since = self.since.or(Some(now));
         let (id, version) = (report.region.id, report.region.epoch.version);
@@ -88,13 +90,13 @@ impl RegionCache {
         self.by_start.insert(start, Arc::new(report));
     }
 
-    /// Passes the time.
+    /// Advances the time, and expires the cache when it is due.
     pub fn advance(&mut self, now: Time) {
         let is_late = |since| now.millis_since(since) >= CACHE_TTL_MS;
         self.is_over |= self.since.is_some_and(is_late);
     }
 
-    /// A leader has reported a region. Forgets what is cached of it, and of its keys.
+    /// Drops the cached entries for a reported region, and for its keys.
     pub fn invalidate(&mut self, region: &Region) {
         if self.by_start.is_empty() {
             return;
@@ -129,24 +131,24 @@ impl RegionCache {
         known.take_while(move |known| range.is_above(known.region.range.start()))
     }
 
-    /// What is recorded of a region that nobody has reported yet.
+    /// The cached record of a region that has not been reported yet.
     pub fn recorded(&self, id: RegionId) -> Option<&Arc<RegionReport>> {
         self.by_start.get(self.starts.get(&id)?)
     }
 
-    /// The same, as long as it is served.
+    /// The cached record of a region, unless the cache has expired.
     pub fn get(&self, id: RegionId) -> Option<&Arc<RegionReport>> {
         self.recorded(id).filter(|_| !self.is_over)
     }
 
-    /// The region that held `key`.
+    /// The cached region that contains `key`.
     pub fn by_key(&self, key: &[u8]) -> Option<&Arc<RegionReport>> {
         let (_, known) =
             self.by_start.range::<[u8], _>((Bound::Unbounded, Bound::Included(key))).next_back()?;
         (!self.is_over && known.region.contains(key)).then_some(known)
     }
 
-    /// The region that ended at a bound.
+    /// The cached region that ends at `bound`.
     pub fn ending_at(&self, bound: &[u8]) -> Option<&Arc<RegionReport>> {
         let (_, known) = self
             .by_start
@@ -156,18 +158,18 @@ impl RegionCache {
         (!self.is_over && is_its_end).then_some(known)
     }
 
-    /// The regions that had a key of `range`, in key order.
+    /// The cached regions that overlap `range`, in key order.
     pub fn within<'a>(
         &'a self,
         range: &'a KeyRange,
     ) -> impl Iterator<Item = &'a Arc<RegionReport>> {
-        // What is left then is of no use to clients, and may be very much.
+        // Skip an expired cache entirely. It is useless to clients, and may be very large.
         let served = (!self.is_over).then(|| self.overlapping(range));
         served.into_iter().flatten()
     }
 
-    /// Regions of which no leader has reported in all the time in which they were served, and since
-    /// when they were waited for.
+    /// The regions that no leader reported before the cache expired, each with the time since which
+    /// it has been awaited.
     pub fn lost(&self) -> impl Iterator<Item = (&Arc<RegionReport>, Time)> {
         let since = self.since.filter(|_| self.is_over);
         since
@@ -175,18 +177,18 @@ impl RegionCache {
             .flat_map(move |since| self.by_start.values().map(move |known| (known, since)))
     }
 
-    /// The record of a region is to be written, or to go.
+    /// Marks a region's record as needing to be written or deleted.
     pub fn mark_dirty(&mut self, id: RegionId) {
         self.unsaved.insert(id);
     }
 
-    /// The record of a region is as it should be.
+    /// Marks a region's record as up to date.
     pub fn mark_saved(&mut self, id: RegionId) {
         self.unsaved.remove(&id);
     }
 
-    /// The next region whose record is to be written, or to go. If that fails, the caller
-    /// [says so](Self::mark_dirty).
+    /// Takes the next region whose record must be written or deleted. If that fails, the caller
+    /// [marks it again](Self::mark_dirty).
     pub fn take_unsaved(&mut self) -> Option<RegionId> {
         let next = self.unsaved.range(self.next..).next().or_else(|| self.unsaved.first());
         let id = *next?;
@@ -209,7 +211,7 @@ mod tests {
     fn of_two_records_of_the_same_keys_the_later_version_counts() {
         let now = Time::from_millis(1);
         let whole = report(1, "", "").version(1).build();
-        // The leader before was deposed when it had written this one of the two parts.
+        // The previous leader was deposed after writing only this one of the two parts.
         let left = report(2, "", "m").version(2).build();
         for order in [[&whole, &left], [&left, &whole]] {
             let mut region_cache = RegionCache::default();

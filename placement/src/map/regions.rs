@@ -1,25 +1,25 @@
-//! The map from keys to regions, made of what leaders report.
+//! The map from keys to regions, built from the reports of their leaders.
 //!
-//! Reports arrive late, twice and out of order, from leaders that were deposed and from before
-//! splits. Epochs put them in order. A report is refused if its epoch is older than the known one
-//! of its region, or if its range is held by a region with a newer version. An accepted report
-//! displaces every region that its range overlaps. Displaced ranges, and ranges that were never
-//! reported, are gaps: their region is not known until its leader reports.
+//! Reports arrive late, twice and out of order, from deposed leaders and from before splits. Epochs
+//! put them in order. A report is refused if its epoch is older than its region's known one, or if
+//! a region with a newer version holds its range. An accepted report displaces every region that
+//! its range overlaps. Displaced ranges, and ranges that were never reported, are gaps: their
+//! region is unknown until its leader reports.
 //!
-//! A report takes no more than its region can have come by: see [`may_follow`].
+//! A report may claim only keys that its region could have acquired: see [`may_follow`].
 //!
-//! - A region that is new can have a part of another's range, by a split.
-//! - Every other range that a region takes was that of a region merged into it, and its leader names
-//!   those.
-//! - Only a region that is being merged changes its version and keeps its range. Clients could not
-//!   reach a region that is known with a false version.
+//! - A new region can have part of another's range, through a split.
+//! - Any other range that a region gains belonged to a region that was merged into it, and its
+//!   leader names those regions.
+//! - Only a region that is being merged changes its version while it keeps its range. This is
+//!   checked because clients could not reach a region that is recorded with a false version.
 //!
-//! And a report that is not repeated does not count against others for long. A leader reports its
-//! region every few seconds, so a region that was not reported for [`CLAIM_MS`] yields to any
-//! report. So a single false report does no lasting harm.
+//! A report that is not repeated soon stops counting against others. A leader reports its region
+//! every few seconds, so a region that has not been reported for [`CLAIM_MS`] yields to any report.
+//! So a single false report does no lasting harm.
 //!
-//! Of a region that nobody uses, the leader says the same twice, and then nothing for minutes. So what
-//! was repeated and says that the region is quiescent holds for [`QUIESCENT_REPORT_TTL_MS`].
+//! The leader of an idle region sends the same report twice, and then nothing for minutes. So a
+//! repeated report that declares the region quiescent stays valid for [`QUIESCENT_REPORT_TTL_MS`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -38,8 +38,8 @@ use super::loads::{Loads, StoreLoad};
 /// How long a report holds its range against others without being repeated: three times the
 /// interval at which leaders repeat their reports.
 pub const CLAIM_MS: u64 = 30_000;
-/// A region is in use when this many keys were read and written between two of its reports, which is
-/// about a hundred a second.
+/// A region counts as in use if this many keys were read and written between two of its reports,
+/// which is about a hundred per second.
 const IN_USE_KEYS: u64 = 1_000;
 
 /// A report that is older than what the map knows.
@@ -57,10 +57,10 @@ pub struct StaleReport {
 /// Why a report was not accepted.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum RefusedReport {
-    /// This is common. The sender finds out by itself.
+    /// The report is outdated. This is common, and the sender finds out by itself.
     #[error(transparent)]
     Stale(#[from] StaleReport),
-    /// No known region can have become what it reports.
+    /// No known region could have become the reported one.
     #[error(
         "region {region} reports a range or an epoch ({reported}) that cannot have come out of \
          region {known_region}, which is known with {known}"
@@ -75,14 +75,14 @@ pub struct Gap {
     pub from: Bytes,
 }
 
-/// What earlier reports said of a region.
+/// A summary of a region's earlier reports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct History {
     /// When the region was last reported.
     pub heard: Time,
-    /// Since when it has been reported with its version, and so with its range.
+    /// Since when it has been reported with its current version, and so with its current range.
     pub range_changed_at: Time,
-    /// When it was last reported to be in use. Before that, when it was first reported.
+    /// When it was last reported to be in use, or else when it was first reported.
     pub used: Time,
 }
 
@@ -91,44 +91,45 @@ pub struct History {
 struct Known {
     report: Arc<RegionReport>,
     history: History,
-    /// Its report counts against no other any more, because the store that made it is permanently gone.
+    /// Whether the report no longer counts against others, because the store that sent it is
+    /// permanently gone.
     is_released: bool,
 }
 
 /// All known regions, by id and by start key. They never overlap.
 ///
-/// There may be a million of them, and each is reported every ten seconds while it is used. So a report
-/// that changes neither the region nor its leader is taken in without touching an index. The bytes of a
-/// bound are in memory once, for the region that ends there and the one that begins there. The indexes are
-/// trees, because a hash table would stop everybody for a moment whenever it grows.
+/// There may be a million regions, and each is reported every ten seconds while it is in use. So a
+/// report that changes neither the region nor its leader is applied without touching an index. Two
+/// adjacent regions share the memory of their common boundary. The indexes are trees, because a
+/// hash table would block all readers for a moment whenever it grew.
 #[derive(Debug, Default)]
 pub struct RegionMap {
     by_id: BTreeMap<RegionId, Known>,
     by_start: BTreeMap<Bytes, RegionId>,
     loads: Loads,
-    /// Where one region ends and none is known to begin.
+    /// The keys at which a region ends and no known region begins.
     loose_ends: BTreeSet<Bytes>,
-    /// Regions whose report was due and did not come, as far as anybody has looked.
+    /// The regions whose report is overdue, as far as the patrol has noticed.
     silent: BTreeSet<RegionId>,
     conflicts: Conflicts,
     now: Time,
 }
 
 impl RegionMap {
-    /// Sets the time of the reports that come next.
+    /// Sets the time for the following reports.
     pub fn advance(&mut self, now: Time) {
         self.now = self.now.max(now);
     }
 
-    /// Whether a region was reported so recently that its report counts against others.
+    /// Whether a region was reported recently enough for its report to count against others.
     fn holds(&self, known: &Known) -> bool {
         let claim = if known.report.rests { QUIESCENT_REPORT_TTL_MS } else { CLAIM_MS };
         let is_recent = self.now.millis_since(known.history.heard) < claim;
         is_recent && !known.is_released
     }
 
-    /// What a store reported that is permanently lost counts against no other report from now on. A
-    /// region that went on without it may be at an older epoch.
+    /// Stops the reports of a permanently lost store from counting against others. A region that
+    /// was recovered without that store may be at an older epoch.
     pub fn release(&mut self, store: StoreId) {
         let Some(load) = self.loads.get(store) else { return };
         for region in &load.leaders {
@@ -138,12 +139,12 @@ impl RegionMap {
         }
     }
 
-    /// Takes in what a leader reports, and returns the regions that it displaced.
+    /// Applies a leader's report, and returns the regions that it displaced.
     pub fn report(&mut self, report: RegionReport) -> Result<Vec<RegionId>, RefusedReport> {
         self.apply_report(report, false)
     }
 
-    /// As [`RegionMap::report`], for a region that may have been asked to merge into another.
+    /// Like [`RegionMap::report`], for a region that may have been asked to merge into another.
     pub fn report_merging(&mut self, report: RegionReport) -> Result<Vec<RegionId>, RefusedReport> {
         self.apply_report(report, true)
     }
@@ -167,7 +168,7 @@ impl RegionMap {
             }
         };
         if let Some(known) = known {
-            // A new leader has not found everything out yet.
+            // A new leader may not know these values yet, so keep the previous ones.
             if report.approximate_size == 0 {
                 report.approximate_size = known.approximate_size;
             }
@@ -181,7 +182,8 @@ impl RegionMap {
             self.renew(report, history);
             return Ok(displaced);
         }
-        // Removed also if its range moved, because an id is in the map at most once.
+        // Remove the region's old entry even if it does not overlap the new range, because an id is
+        // in the map at most once.
         self.remove(id);
         for displaced in &displaced {
             self.remove(*displaced);
@@ -190,8 +192,8 @@ impl RegionMap {
         Ok(displaced)
     }
 
-    /// Whether a report can be true, as far as the map knows. Returns the other regions that share a key
-    /// with it. `is_same` says that its region is known just so.
+    /// Checks that a report is plausible, given the map. Returns the other regions that it
+    /// overlaps. `is_same` means that the map already has exactly this descriptor.
     fn check(
         &self,
         report: &RegionReport,
@@ -210,7 +212,7 @@ impl RegionMap {
             if is_older || is_deposed {
                 return Err(self.stale(report, region.id).into());
             }
-            // A region that took back what was split off it names that part.
+            // A region that has reabsorbed a split-off part names that part.
             let may_keep_range = is_merging || !report.absorbed.is_empty();
             let keeps_range = new.version > old.version && region.range == known.region.range;
             if !may_follow(&known.region, region) || keeps_range && !may_keep_range {
@@ -240,7 +242,7 @@ impl RegionMap {
         Ok(displaced)
     }
 
-    /// The history of a region as of its next report.
+    /// The region's history, updated by this report.
     fn history_with(&self, report: &RegionReport) -> History {
         let now = self.now;
         let known = self.by_id.get(&report.region.id).filter(|known| !known.is_released);
@@ -275,7 +277,7 @@ impl RegionMap {
         }
     }
 
-    /// Takes in the report of a region that is known just so, perhaps under another leader.
+    /// Applies a report whose descriptor is unchanged, although its leader may differ.
     fn renew(&mut self, mut report: RegionReport, history: History) {
         let Some(known) = self.by_id.get_mut(&report.region.id) else { return };
         (known.history, known.is_released) = (history, false);
@@ -286,7 +288,7 @@ impl RegionMap {
             self.loads.remove(&known.report);
         }
         let held = Arc::make_mut(&mut known.report);
-        // The bounds that are there share their memory with the neighbours'.
+        // Keep the existing bounds, which share their memory with the neighbours'.
         std::mem::swap(&mut held.region, &mut report.region);
         *held = report;
         if has_moved { self.loads.add(held) } else { self.loads.change(held, size_before) }
@@ -308,7 +310,7 @@ impl RegionMap {
         debug_assert_eq!(self.by_id.len(), self.by_start.len(), "both indexes hold every region");
     }
 
-    /// The same range, with the bytes of its bounds that are in memory already.
+    /// An equal range whose bounds share memory with those of its neighbours.
     fn with_known_bounds(&self, range: &KeyRange) -> KeyRange {
         let before = self.ending_at(range.start());
         let start = before.and_then(|before| before.region.range.end()).unwrap_or(range.start());
@@ -335,7 +337,7 @@ impl RegionMap {
         }
     }
 
-    /// The region that ends at a bound.
+    /// The region that ends at `bound`.
     pub fn ending_at(&self, bound: &[u8]) -> Option<&Arc<RegionReport>> {
         let below = (Bound::Unbounded, Bound::Excluded(bound));
         let (_, id) = self.by_start.range::<[u8], _>(below).next_back()?;
@@ -348,7 +350,8 @@ impl RegionMap {
         self.by_start.keys().next().is_some_and(Bytes::is_empty) && self.loose_ends.is_empty()
     }
 
-    /// The keys for which no region is known, in their order. Examines these alone, and no region.
+    /// The key ranges for which no region is known, in order. It visits only the holes, not all
+    /// regions.
     pub fn holes(&self) -> impl Iterator<Item = KeyRange> {
         let begins_late = self.by_start.keys().next().is_none_or(|first| !first.is_empty());
         let lowest = begins_late.then(Bytes::new);
@@ -359,8 +362,8 @@ impl RegionMap {
         })
     }
 
-    /// Notes which of these regions were not reported when they should have been. The caller passes over all
-    /// regions in time, and a part of them at once.
+    /// Marks those of these regions whose report is overdue. The caller covers all regions over
+    /// time, one batch per call.
     pub fn detect_silent(&mut self, part: &[Arc<RegionReport>]) {
         for id in part.iter().map(|report| report.region.id) {
             if self.by_id.get(&id).is_some_and(|known| !self.holds(known)) {
@@ -369,24 +372,24 @@ impl RegionMap {
         }
     }
 
-    /// Regions that were due to be reported, and were not, as far as
-    /// [`detect_silent`](Self::detect_silent) has passed over them since.
+    /// The regions whose report is overdue, as far as [`detect_silent`](Self::detect_silent) has
+    /// examined them.
     pub fn silent(&self) -> impl Iterator<Item = RegionId> {
         self.silent.iter().copied()
     }
 
-    /// Regions that go on to be reported with keys that others have.
+    /// The regions that keep being reported with keys that belong to other regions.
     pub fn conflicts(&self) -> impl Iterator<Item = &Conflict> {
         self.conflicts.iter(self.now)
     }
 
-    /// Whether any known region has a key of `range`.
+    /// Whether any known region overlaps `range`.
     pub fn knows_some_of(&self, range: &KeyRange) -> bool {
         let first = self.starting_at(range.start()).next();
         first.is_some_and(|first| range.is_above(first.region.range.start()))
     }
 
-    /// Ids of the regions that share a key with `range`, in key order.
+    /// The ids of the regions that overlap `range`, in key order.
     fn overlapping(&self, range: &KeyRange) -> Vec<RegionId> {
         self.starting_at(range.start())
             .take_while(|report| range.is_above(report.region.range.start()))
@@ -412,7 +415,7 @@ impl RegionMap {
         self.by_id.get(&id).map(|known| &known.report)
     }
 
-    /// What earlier reports said of the region with this id.
+    /// The history of the region with this id.
     pub fn history(&self, id: RegionId) -> Option<&History> {
         self.by_id.get(&id).map(|known| &known.history)
     }
@@ -431,7 +434,7 @@ impl RegionMap {
         self.ending_at(self.by_key(key)?.region.range.start())
     }
 
-    /// Up to `limit` regions that share a key with `range`, in key order. Gaps are stepped over.
+    /// Up to `limit` regions that overlap `range`, in key order. Gaps are skipped.
     pub fn scan(&self, range: &KeyRange, limit: usize) -> Vec<Arc<RegionReport>> {
         self.starting_at(range.start())
             .take_while(|report| range.is_above(report.region.range.start()))
@@ -471,8 +474,8 @@ impl RegionMap {
     }
 }
 
-/// Up to `limit` regions that share a key with any of `ranges`, which the caller gives in key order. A region
-/// that shares keys with two ranges is returned once. With `need_all`, a gap before the limit is an error.
+/// Up to `limit` regions that overlap any of `ranges`, which must be in key order. A region that
+/// overlaps two ranges is returned once. With `need_all`, a gap before the limit is an error.
 /// `scan` returns the regions of one range, up to a limit.
 pub(crate) fn scan_ranges(
     ranges: &[KeyRange],
@@ -486,7 +489,7 @@ pub(crate) fn scan_ranges(
             break;
         }
         let remaining = limit - found.len();
-        // One more than there is capacity for, because the region found last may come first again.
+        // Ask for one extra, because the first result may repeat the last region found.
         let mut part = scan(range, remaining.saturating_add(1));
         let last = found.last().map(|report| report.region.id);
         let again = usize::from(part.first().is_some_and(|first| Some(first.region.id) == last));

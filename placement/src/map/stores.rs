@@ -10,10 +10,10 @@ use thiserror::Error;
 
 use super::{Label, Place, Site, StoreDescriptor, StoreSettings, StoreStamp, StoreState};
 
-/// What a store reports of itself with each heartbeat.
+/// The statistics in a store's heartbeat.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StoreStats {
-    /// Bytes of its disk. Zero if the store does not know.
+    /// The size of its disk in bytes. Zero if the store does not know it.
     pub capacity: u64,
     pub available: u64,
     /// Equal for stores that share a file system. Zero if the store does not know.
@@ -31,34 +31,35 @@ pub struct StoreStats {
     pub keys_written: u64,
     pub keys_read: u64,
     pub log_sequence: u64,
-    /// The corruption that was found, by file or entry. Empty for a store without corruption.
+    /// The file or entry that was found to be corrupt. Empty if there is none.
     pub corruption: String,
-    /// Drawn at the start of the store. Zero from stores that do not report it.
+    /// A random number drawn at the store's start. Zero from stores that do not report it.
     pub start: u64,
-    /// How often the store's directory was started.
+    /// How many times the store has started from its directory.
     pub generation: u64,
-    /// How long a write of its log takes, on average over the last seconds, in microseconds. Zero where nothing
-    /// was written lately.
+    /// The average latency of its log writes over the last seconds, in microseconds. Zero if
+    /// nothing was written recently.
     pub log_write_us: u64,
-    /// What the store's clock showed then, in seconds since the Unix epoch. Zero if the store does not say.
+    /// The store's clock at the heartbeat, in seconds since the Unix epoch. Zero if the store does
+    /// not report it.
     pub clock_s: u64,
 }
 
 impl StoreStats {
-    /// Whether the disk has no free space. A store that keeps what is left of its disk for other
-    /// things reports that nothing is available.
+    /// Whether the disk is full. A store whose remaining space is reserved reports that none is
+    /// available.
     pub fn is_full(&self) -> bool {
         self.capacity != 0 && self.available == 0
     }
 
-    /// Whether the store is to lead as few regions as possible: its disk is slow, and it would hand a
-    /// region over at once, or its disk is full, and it would take no data.
+    /// Whether the store should lead as few regions as possible. With a slow disk it would transfer
+    /// leadership away at once, and with a full disk it would refuse data.
     pub fn should_shed_leaders(&self) -> bool {
         self.is_busy || self.is_full()
     }
 }
 
-/// After which silence the state of a store changes.
+/// The periods of silence after which a store's state changes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoreConfig {
     /// After this many milliseconds of silence nothing new is placed on the store.
@@ -77,7 +78,7 @@ impl Default for StoreConfig {
     }
 }
 
-/// Whether a store has been heard from.
+/// How recently a store has been heard from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Liveness {
     Alive,
@@ -85,7 +86,7 @@ pub enum Liveness {
     Down,
 }
 
-/// The state of a store, as far as a replica on it is concerned.
+/// The health of a store, as it affects the replicas on it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StoreHealth {
     /// It serves, and takes more replicas.
@@ -94,14 +95,14 @@ pub enum StoreHealth {
     Silent,
     /// It has been silent for so long that its replicas are replaced.
     Down,
-    /// Its operator empties it.
+    /// A user is draining it.
     Draining,
     /// It is permanently gone, or was never known.
     Gone,
 }
 
 impl StoreHealth {
-    /// Whether a replica on such a store has to be replaced.
+    /// Whether a replica on such a store must be replaced.
     pub fn must_be_left(self) -> bool {
         matches!(self, Self::Down | Self::Draining | Self::Gone)
     }
@@ -116,45 +117,46 @@ impl StoreHealth {
 #[derive(Clone, Debug)]
 pub struct Store {
     pub descriptor: StoreDescriptor,
-    /// What operators have set of it.
+    /// The settings that users have made for it.
     pub settings: StoreSettings,
-    /// The labels that count: those of its start, unless operators have set others.
+    /// The effective labels: those that it was started with, overridden by users' settings.
     pub labels: Vec<Label>,
-    /// Where it is, as these labels and its address say.
+    /// Its location, from these labels and its address.
     pub place: Place,
     pub stats: StoreStats,
     /// The last sign of life, or when this leader learned of the store.
     pub last_seen: Time,
-    /// For how many milliseconds the store had been silent before that, at the least, according to
-    /// what an earlier leader made durable.
+    /// A lower bound on how long the store had been silent before `last_seen`, according to an
+    /// earlier leader's durable record.
     silent_before_ms: u64,
-    /// The wall clock at the last heartbeat, in milliseconds. Zero when none came.
+    /// The wall-clock time of the last heartbeat, in milliseconds. Zero if there has been none.
     pub last_heartbeat_ms: u64,
-    /// Whether this leader has heard of the store itself.
+    /// Whether this leader has heard from the store directly.
     pub is_heard: bool,
     /// When this leader last made the store's descriptor durable, or began to.
     saved: Option<Time>,
-    /// Whether that is yet to be written.
+    /// Whether that write is still pending.
     is_due: bool,
     /// When the store last reported that it has no replica.
     bare_at: Option<Time>,
-    /// Since when placement knows of no replica on it.
+    /// Since when placement has known of no replica on it.
     free_since: Option<Time>,
 }
 
 impl Store {
-    /// For how long the store has been silent, in milliseconds. If the silence began under an
-    /// earlier leader, up to a minute of it may be missing.
+    /// How long the store has been silent, in milliseconds. If the silence began under an earlier
+    /// leader, up to a minute of it may be missing.
     pub fn silent_ms(&self, now: Time) -> u64 {
         self.silent_before_ms.saturating_add(now.millis_since(self.last_seen))
     }
 
-    /// This store as a tombstone, for one that is permanently lost.
+    /// The tombstone descriptor for this store, which is permanently lost.
     ///
     /// # Errors
-    /// When the store was heard of less than 10 s ago.
+    /// If the store was heard from less than 10 s ago.
     pub fn to_tombstone(&self, now: Time) -> Result<StoreDescriptor, PutStoreError> {
-        // A leader that has just begun has not heard of any store yet.
+        // Count only this leader's own observation. A new leader has not heard from any store yet,
+        // even a live one.
         self.descriptor.clone().into_tombstone(now.millis_since(self.last_seen))
     }
 }
@@ -175,8 +177,8 @@ impl StoreDescriptor {
 
 /// How often a store's stamp, and the fact that the store is alive, are made durable.
 const SAVE_STAMP_INTERVAL_MS: u64 = 60_000;
-/// How long a store must be silent before it can be removed permanently: longer than the time
-/// between two heartbeats of a running store.
+/// How long a store must be silent before it can be removed permanently. It is longer than the
+/// interval between a running store's heartbeats.
 const REPLACED_AFTER_MS: u64 = 10_000;
 
 /// Why a store was not accepted.
@@ -225,14 +227,14 @@ pub enum PutStoreError {
 pub struct StoreMap {
     stores: BTreeMap<StoreId, Store>,
     site: Site,
-    /// When a store last came or went, or changed its place or its state.
+    /// The last time that a store was added or removed, or changed its location or its state.
     changed: Time,
 }
 
 impl StoreMap {
-    /// Whether `descriptor` may be put. The caller makes it durable, then calls [`StoreMap::put`].
-    /// Returns what is to be stored: a store that restarts while it is being emptied is still being
-    /// emptied.
+    /// Validates a store's registration and returns the descriptor to store. The caller persists
+    /// it, then calls [`StoreMap::put`]. A known store keeps its state, so a store that restarts
+    /// while it is being drained continues to drain.
     pub fn check_put(&self, descriptor: StoreDescriptor) -> Result<StoreDescriptor, PutStoreError> {
         let id = descriptor.id;
         if descriptor.address.is_empty() {
@@ -260,7 +262,7 @@ impl StoreMap {
         Ok(StoreDescriptor { state: known.state, ..descriptor })
     }
 
-    /// The other store that has the address, if there is one.
+    /// Finds another store, other than a tombstone, that has the descriptor's address.
     fn holder(&self, descriptor: &StoreDescriptor) -> Option<&Store> {
         self.stores.values().find(|other| {
             other.descriptor.id != descriptor.id
@@ -269,17 +271,18 @@ impl StoreMap {
         })
     }
 
-    /// Whether `descriptor` may take its address from a store that permanently lost its durable
-    /// state. Returns that store's descriptor as a tombstone; `None` if no store has the address.
+    /// Checks that `descriptor` may take over the address of a store that permanently lost its
+    /// durable state. Returns that store's descriptor as a tombstone, or `None` if no store has the
+    /// address.
     ///
     /// # Errors
-    /// When that store was heard of less than 10 s ago, or is the only store of the cluster.
+    /// If that store was heard from less than 10 s ago, or is the cluster's only store.
     pub fn check_replace(
         &self,
         descriptor: &StoreDescriptor,
         now: Time,
     ) -> Result<Option<StoreDescriptor>, PutStoreError> {
-        // Only a new store takes another's place, because a known store has a place of its own.
+        // Only a new store can replace another. A known store already has its own identity.
         if self.stores.contains_key(&descriptor.id) {
             return Ok(None);
         }
@@ -292,9 +295,9 @@ impl StoreMap {
         holder.to_tombstone(now).map(Some)
     }
 
-    /// Takes in a store as an earlier leader knew it. `heartbeat_ms` and `newest_ms` are wall
-    /// times: of the last durable heartbeat of this store, and of any store. The silence is
-    /// measured up to `newest_ms` and not up to now, because stores were not silent while no leader
+    /// Restores a store as an earlier leader knew it. `heartbeat_ms` and `newest_ms` are the wall
+    /// times of the last durable heartbeat of this store, and of any store. The silence is measured
+    /// up to `newest_ms` rather than up to now, because stores were not silent while no leader
     /// listened, and because clocks differ.
     pub fn resume(
         &mut self,
@@ -309,14 +312,15 @@ impl StoreMap {
             store.is_heard = false;
             if heartbeat_ms != 0 {
                 store.last_heartbeat_ms = heartbeat_ms;
-                // The store may have been heard of until its next heartbeat was to be made durable.
+                // Heartbeats are persisted only once per interval, so the store may have been alive
+                // for that much longer.
                 let silent_ms = newest_ms.saturating_sub(heartbeat_ms);
                 store.silent_before_ms = silent_ms.saturating_sub(SAVE_STAMP_INTERVAL_MS);
             }
         }
     }
 
-    /// Takes in a durable descriptor.
+    /// Applies a descriptor that has been made durable.
     pub fn put(&mut self, descriptor: StoreDescriptor, now: Time) {
         let id = descriptor.id;
         let known = self.stores.get(&id).map(|known| &known.descriptor);
@@ -348,7 +352,7 @@ impl StoreMap {
                         silent_before_ms: 0,
                         last_heartbeat_ms: 0,
                         is_heard: true,
-                        // The first heartbeat is to be made durable.
+                        // The first heartbeat will be persisted.
                         saved: None,
                         is_due: false,
                         bare_at: None,
@@ -363,7 +367,7 @@ impl StoreMap {
         }
     }
 
-    /// Takes in that an operator wants something else of a store. That is no sign of life of the store.
+    /// Applies a user's change of a store's state. That is no sign of life from the store.
     pub fn set_state(&mut self, id: StoreId, state: StoreState, now: Time) {
         if let Some(store) = self.stores.get_mut(&id) {
             store.descriptor.state = state;
@@ -371,7 +375,7 @@ impl StoreMap {
         }
     }
 
-    /// Takes in what operators have set of a store.
+    /// Applies users' settings for a store.
     pub fn set(&mut self, id: StoreId, settings: StoreSettings, now: Time) {
         if let Some(store) = self.stores.get_mut(&id) {
             store.settings = settings;
@@ -380,12 +384,12 @@ impl StoreMap {
         }
     }
 
-    /// The labels that say where stores are.
+    /// The cluster's location labels.
     pub fn site(&self) -> &Site {
         &self.site
     }
 
-    /// Takes in that other labels say where stores are.
+    /// Replaces the location labels, and recomputes every store's location.
     pub fn set_site(&mut self, site: Site, now: Time) {
         self.site = site;
         let all: Vec<StoreId> = self.stores.keys().copied().collect();
@@ -395,12 +399,12 @@ impl StoreMap {
         self.detect_used_labels(now);
     }
 
-    /// When a store last came or went, or changed its place or its state.
+    /// When a store last joined, left, or changed its location or state.
     pub fn changed(&self) -> Time {
         self.changed
     }
 
-    /// Finds out where a store is.
+    /// Recomputes a store's effective labels and location.
     fn locate(&mut self, id: StoreId) {
         if let Some(store) = self.stores.get_mut(&id) {
             store.labels = store.settings.over(&store.descriptor.labels);
@@ -408,8 +412,8 @@ impl StoreMap {
         }
     }
 
-    /// Detects which labels tell the places of stores apart. A new leader does so for each store that it reads,
-    /// so this has to be quick.
+    /// Detects which labels distinguish the stores' locations. A new leader calls this for each
+    /// store that it loads, so it must be quick.
     fn detect_used_labels(&mut self, now: Time) {
         let is_in_use = |store: &&Store| store.descriptor.state != StoreState::Tombstone;
         let places = self.stores.values().filter(is_in_use).map(|store| store.place);
@@ -417,9 +421,9 @@ impl StoreMap {
         self.changed = now;
     }
 
-    /// Whether a store that is to leave has nothing left, so that it can go. `is_free` says whether placement
-    /// knows all regions, and none of them has a replica on the store. If the store responds, it must have
-    /// said the same since. So no replica is lost of which placement has not heard.
+    /// Whether a draining store is empty, and so can be removed. `is_free` means that placement
+    /// knows all regions, and none has a replica on the store. A responsive store must also have
+    /// reported since then that it is empty, so that no replica unknown to placement is lost.
     pub fn check_drained(
         &mut self,
         id: StoreId,
@@ -439,13 +443,14 @@ impl StoreMap {
         }
     }
 
-    /// Whether a heartbeat comes from the process that last introduced itself as the store. A
-    /// process of an earlier start may still be alive if its directory was copied and the copy was
+    /// Checks that a heartbeat comes from the process that last registered as the store. A process
+    /// from an earlier start may still be alive, if its directory was copied and the copy was
     /// started.
     pub fn check_start(&self, id: StoreId, stats: &StoreStats) -> Result<(), PutStoreError> {
         let known = self.stores.get(&id).map_or_else(StoreStamp::default, |s| s.descriptor.stamp);
         let differ = known.start != 0 && stats.start != 0 && known.start != stats.start;
-        // If this placement driver's own durable state went back, it may know only an earlier start.
+        // Accept a later generation: if placement's own durable state went back, it may know only
+        // an earlier start.
         if differ && known.generation >= stats.generation {
             Err(PutStoreError::OtherStart { id })
         } else {
@@ -453,7 +458,7 @@ impl StoreMap {
         }
     }
 
-    /// Takes in a heartbeat, and returns the store; `None` when it is unknown.
+    /// Applies a heartbeat, and returns the store, or `None` if it is unknown.
     pub fn heartbeat(
         &mut self,
         id: StoreId,
@@ -473,7 +478,7 @@ impl StoreMap {
         Some(store)
     }
 
-    /// Whether it is time to make the store's stamp durable. Returns true once each time.
+    /// Whether it is time to persist the store's stamp. Returns true once per interval.
     pub fn take_unsaved(&mut self, id: StoreId, now: Time) -> bool {
         let due = |store: &&mut Store| {
             store.saved.is_none_or(|saved| now.millis_since(saved) >= SAVE_STAMP_INTERVAL_MS)
@@ -488,8 +493,8 @@ impl StoreMap {
         }
     }
 
-    /// Takes out the stores whose stamp is to be written now: `first`, and up to `count` in all. None if somebody
-    /// else has taken out the first.
+    /// Takes up to `count` stores whose stamps are due to be written, beginning with `first`.
+    /// Returns none if another caller has already taken `first`.
     pub fn take_due(&mut self, first: StoreId, count: usize) -> Vec<StoreId> {
         if !self.stores.get(&first).is_some_and(|store| store.is_due) {
             return Vec::new();
@@ -505,7 +510,7 @@ impl StoreMap {
         due
     }
 
-    /// What the clocks of the stores that respond show now, in milliseconds.
+    /// The current clocks of the responsive stores, in milliseconds.
     pub fn clocks(&self, config: &StoreConfig, now: Time) -> Vec<u64> {
         let is_responsive = |store: &&Store| {
             store.is_heard && Self::liveness(store, config, now) == Liveness::Alive
@@ -524,19 +529,19 @@ impl StoreMap {
         self.stores.get(&id)
     }
 
-    /// Every store, by id.
+    /// Every store, in id order.
     pub fn iter(&self) -> impl Iterator<Item = &Store> {
         self.stores.values()
     }
 
-    /// Every store that operators and clients are shown: all but pruned tombstones.
+    /// The stores that users and clients are shown: all but pruned tombstones.
     pub fn listed(&self) -> impl Iterator<Item = &Store> {
         self.iter().filter(|store| !store.settings.is_pruned)
     }
 
-    /// Whether this store has been heard from. A leader that has just begun relies on what an
-    /// earlier leader recorded of a silence. But it replaces no replicas for that alone, because
-    /// the store must have had time to report.
+    /// The liveness of a store. A new leader counts the silence that an earlier leader recorded.
+    /// But that alone never makes a store down, because the store must first have had time to
+    /// report.
     pub fn liveness(store: &Store, config: &StoreConfig, now: Time) -> Liveness {
         let silent = store.silent_ms(now);
         let had_time = now.millis_since(store.last_seen) >= config.disconnected_after_ms;
@@ -549,21 +554,21 @@ impl StoreMap {
         }
     }
 
-    /// The state of store `id`, as far as a replica on it is concerned.
+    /// The health of store `id`, as it affects the replicas on it.
     pub fn health(&self, id: StoreId, config: &StoreConfig, now: Time) -> StoreHealth {
         let Some(store) = self.stores.get(&id) else {
             return StoreHealth::Gone;
         };
         match (store.descriptor.state, Self::liveness(store, config, now)) {
             (StoreState::Tombstone, _) => StoreHealth::Gone,
-            // The store has stopped serving, and reports that for as long as its node lives.
+            // The store has stopped serving, and keeps reporting that for as long as its node runs.
             _ if !store.stats.corruption.is_empty() => StoreHealth::Down,
             (_, Liveness::Down) => StoreHealth::Down,
-            // It is to leave anyway, so nobody waits for it to come back.
+            // The store is leaving anyway, so there is no reason to wait for its return.
             (StoreState::Offline, Liveness::Disconnected) => StoreHealth::Down,
             (StoreState::Up, Liveness::Disconnected) => StoreHealth::Silent,
             (StoreState::Offline, Liveness::Alive) => StoreHealth::Draining,
-            // The store has time to report, but is not counted on before it has reported.
+            // The store still has time to report, but is not relied on until it has.
             (StoreState::Up, Liveness::Alive) if !store.is_heard => StoreHealth::Silent,
             (StoreState::Up, Liveness::Alive) => StoreHealth::Good,
         }

@@ -1,8 +1,9 @@
-//! The records of regions: what the next leader of placement tells clients until the regions' own leaders
-//! have reported.
+//! Persisted region records. A new placement leader routes clients by them until the regions' own
+//! leaders have sent heartbeats.
 //!
-//! They are beside the other durable facts, and not among them: a new leader needs those before it serves,
-//! and reads these afterwards. Nothing depends on them, so one that cannot be read is left out.
+//! The records are stored under a different prefix from the other durable state, because a new
+//! leader must load that state before it serves, but can load the records afterwards. They are only
+//! hints, so a record that cannot be decoded is skipped.
 
 use bytes::Bytes;
 use esker_model::{RegionId, RegionReport};
@@ -13,16 +14,17 @@ use prost::Message;
 use super::{FORMAT, Pairs, StateWrite, put};
 use crate::map::bare;
 
-/// All keys of records begin with this. The id of the region follows.
+/// The prefix of a record's key. The region id follows it.
 const RECORD: &[u8] = b"regions/";
-/// Bits of an id within one page: so many of its last bytes.
+/// The number of low bits in which the region ids of one page differ. It must be a whole number of
+/// bytes, so that a page is a key prefix.
 const PAGE_BITS: u32 = 16;
 
 fn key(region: RegionId) -> Vec<u8> {
     [RECORD, &region.0.to_be_bytes()].concat()
 }
 
-/// Writes which keys a region has, and who leads it.
+/// Returns the write that records a region's descriptor and its leader.
 pub fn write(report: &RegionReport) -> StateWrite {
     let record = pdpb::Region {
         region: Some((&report.region).into()),
@@ -32,12 +34,12 @@ pub fn write(report: &RegionReport) -> StateWrite {
     put(&key(report.region.id), &record.encode_to_vec())
 }
 
-/// Forgets a region that is gone.
+/// Returns the write that deletes the record of a region that no longer exists.
 pub fn delete(region: RegionId) -> StateWrite {
     StateWrite::Delete { key: key(region) }
 }
 
-/// The lowest id on a page of records. All are read page by page, because there may be very many.
+/// The lowest region id on a page. Records are read page by page because there can be very many.
 pub fn first_on(page: u64) -> u64 {
     page << PAGE_BITS
 }
@@ -49,7 +51,7 @@ pub fn prefix(page: u64) -> Vec<u8> {
     prefix
 }
 
-/// Reads records.
+/// Decodes records, skipping the invalid ones.
 pub fn read(pairs: Pairs) -> impl Iterator<Item = RegionReport> {
     pairs.into_iter().filter_map(|(_, value)| {
         let payload = value.strip_prefix(&[FORMAT])?;

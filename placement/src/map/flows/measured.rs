@@ -1,12 +1,13 @@
-//! Measured traffic: the rates that operators are shown. Each is what a region's leader counted between two
-//! reports, divided by the time between them. Nothing is smoothed or guessed, and a measurement is dropped when
-//! the region's keys change or its leader stops reporting.
+//! Measured traffic: the rates that users are shown. Each is what a region's leader counted between
+//! two reports, divided by the time between them. Nothing is smoothed or guessed, and a measurement
+//! is dropped when the region's keys change or its leader stops reporting.
 
 use esker_model::{Epoch, RegionId, RegionReport, StoreId, Time};
 
 use super::{Flow, Flows, Known};
 
-/// A shorter interval gives no useful rate. It occurs when a leader has news between its regular reports.
+/// A shorter interval gives no useful rate. It occurs when a leader reports a change between its
+/// regular reports.
 const MIN_INTERVAL_MS: u64 = 500;
 /// How long a measurement is shown. Reports come every 10 s, and a change of leader can cost one of them.
 const MAX_AGE_MS: u64 = 25_000;
@@ -14,7 +15,8 @@ const MAX_AGE_MS: u64 = 25_000;
 /// The traffic of a region in one interval.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Measurement {
-    /// The rates in thousandths, so that many regions with little traffic add up to what they have.
+    /// The rates in thousandths, so that many regions with little traffic still add up to the
+    /// correct sum.
     pub thousandths: Flow,
     pub interval_ms: u64,
     /// When the interval ended.
@@ -22,7 +24,7 @@ pub struct Measurement {
     epoch: Epoch,
 }
 
-/// Rates in thousandths, rounded to whole ones.
+/// Rounds rates in thousandths to whole numbers.
 fn rounded(thousandths: Flow) -> Flow {
     thousandths.with(thousandths, |rate, _| rate.saturating_add(500) / 1_000)
 }
@@ -33,7 +35,7 @@ impl Measurement {
         rounded(self.thousandths)
     }
 
-    /// `before` is when the same leader last reported the region.
+    /// The measurement in a report. `before` is when the same leader last reported the region.
     fn of(report: &RegionReport, before: Option<Time>, now: Time) -> Option<Measurement> {
         let traffic = report.traffic;
         let interval_ms = traffic.interval_ms.or(before.map(|before| now.millis_since(before)));
@@ -66,7 +68,7 @@ impl Flows {
         MeasuredFlows(self)
     }
 
-    /// Drops a region's measurement if no newer one has come in time.
+    /// Drops a region's measurement if no newer one has arrived in time.
     pub fn expire(&mut self, region: RegionId, now: Time) {
         self.change_measurement(region, |last| {
             last.filter(|last| now.millis_since(last.at) < MAX_AGE_MS)
@@ -123,7 +125,7 @@ impl MeasuredFlows<'_> {
         self.0.measured_stores.get(store).map(|at| rounded(at.led)).unwrap_or_default()
     }
 
-    /// The sum over the regions of which a store has the data. Only its writes are that store's work.
+    /// The sum over the regions whose data a store holds. Only the writes are that store's work.
     pub fn held_by(self, store: StoreId) -> Flow {
         self.0.measured_stores.get(store).map(|at| rounded(at.held)).unwrap_or_default()
     }
@@ -133,7 +135,7 @@ impl MeasuredFlows<'_> {
         self.0.measured_stores.get(store).map(|at| at.busiest_led.in_order()).unwrap_or_default()
     }
 
-    /// The most written regions of which a store has the data, the most written first.
+    /// The most written regions whose data a store holds, the most written first.
     pub fn busiest_held(self, store: StoreId) -> Vec<RegionId> {
         self.0.measured_stores.get(store).map(|at| at.busiest_held.in_order()).unwrap_or_default()
     }
@@ -150,7 +152,7 @@ mod tests {
         report(1, "", "").voters(&[1, 2, 3])
     }
 
-    /// A report at `second` of so many reads, of ten bytes each, in the interval before it.
+    /// Sends a report at `second`, of `reads` ten-byte reads in the interval before it.
     fn hear(flows: &mut Flows, region: ReportBuilder, second: u64, reads: u64, interval_ms: u64) {
         let mut report = region.requests(1_234).build();
         (report.traffic.requests, report.traffic.bytes_read) = (reads, 10 * reads);

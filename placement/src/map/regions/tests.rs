@@ -88,7 +88,7 @@ fn a_report_from_before_a_split_is_refused() {
         stale,
         Err(RefusedReport::Stale(StaleReport { known_region: RegionId(1), .. }))
     ));
-    // The region is not known itself, but its range is.
+    // The region itself is unknown, but its range is known.
     let stale = map.report(report(9, "a", "z").version(1).build());
     assert!(stale.is_err());
     assert_eq!(map.len(), 2);
@@ -120,7 +120,8 @@ fn a_false_range_takes_no_region_off_the_map() {
     let mut map = map_with_a_gap();
     let before = ids(&map.scan(&range("", ""), 10));
     let false_reports = [
-        // More than it had, more than any region had, and what it never had.
+        // Claims to more than the region had, to more than any region had, and to keys that it
+        // never had.
         report(2, "c", "n").version(7),
         report(2, "", "").version(7),
         report(9, "", "").version(7),
@@ -129,14 +130,14 @@ fn a_false_range_takes_no_region_off_the_map() {
         // Another range at the same version, and the same range at another version.
         report(2, "d", "e"),
         report(2, "d", "h").version(7),
-        // With the same version as the region whose range it takes a part of.
+        // A new region with the same version as the region whose range it takes a part of.
         report(9, "a", "b"),
-        // Merged regions are named, all of them, and whole, and had lower versions.
+        // A merge must name all absorbed regions, cover each entirely, and have a higher version.
         report(2, "", "h").version(7).absorbed(&[3]),
         report(2, "", "").version(7).absorbed(&[1]),
         report(2, "c", "h").version(7).absorbed(&[1]),
         report(9, "", "h").absorbed(&[1, 2]),
-        // Ahead of everything that can have happened.
+        // Epochs that are further ahead than is possible.
         report(2, "d", "e").version(2 + MAX_EPOCH_JUMP),
         report(2, "d", "h").conf_ver(2 + MAX_EPOCH_JUMP),
     ];
@@ -154,7 +155,7 @@ fn a_false_range_takes_no_region_off_the_map() {
 #[test]
 fn a_merged_region_leaves_the_map_when_its_neighbours_leader_names_it() {
     let mut map = map_with_a_gap();
-    // It stops taking requests.
+    // The source stops serving requests.
     let stopped = || report(1, "", "d").version(2).build();
     assert_eq!(map.report_merging(stopped()), Ok(Vec::new()));
     let merged = || report(2, "", "h").version(3);
@@ -162,7 +163,7 @@ fn a_merged_region_leaves_the_map_when_its_neighbours_leader_names_it() {
     assert_eq!(map.report(merged().absorbed(&[1]).build()), Ok(vec![RegionId(1)]));
     assert_eq!(ids(&map.scan(&range("", ""), 10)), [2, 3]);
     assert!(matches!(map.report(stopped()), Err(RefusedReport::Stale(_))), "it comes late");
-    // It may have taken over what nobody has reported, too.
+    // A region may also have absorbed keys that were never reported.
     assert_eq!(map.report(report(2, "", "m").version(5).build()), Ok(Vec::new()));
 }
 
@@ -199,7 +200,7 @@ fn the_map_knows_since_when_a_region_has_its_range_and_when_it_was_used() {
 #[test]
 fn an_expired_report_yields_to_a_fresh_one() {
     let mut map = map_with_a_gap();
-    // The report is possible, but false.
+    // The report is plausible, but false.
     map.report(report(2, "e", "f").version(1_000).term(9).build()).unwrap();
     let truth = || report(2, "d", "h").term(5).build();
     map.advance(Time::from_millis(CLAIM_MS - 1));
@@ -207,7 +208,7 @@ fn an_expired_report_yields_to_a_fresh_one() {
     map.advance(Time::from_millis(CLAIM_MS));
     map.report(truth()).unwrap();
     assert_eq!(map.by_key(b"d").unwrap().region.id, RegionId(2));
-    // A report that is repeated holds.
+    // A repeated report stays valid.
     map.advance(Time::from_millis(2 * CLAIM_MS - 1));
     map.report(truth()).unwrap();
     map.advance(Time::from_millis(3 * CLAIM_MS - 2));
@@ -246,7 +247,7 @@ fn a_region_that_is_reported_again_counts_with_its_new_figures_and_its_new_leade
     map.release(StoreId(1));
     map.report(at(1, 30)).unwrap();
     assert_eq!(loads(&map), [(3, 50, 50), (0, 30, 0)]);
-    // A look-up holds what was known before.
+    // A lookup still holds a reference to the previous report.
     let looked_up = Arc::clone(map.by_key(b"e").unwrap());
     map.report(at(1, 40)).unwrap();
     assert_eq!(loads(&map), [(3, 60, 60), (0, 40, 0)]);
@@ -262,7 +263,7 @@ fn neighbours_have_the_bytes_of_their_common_bound_once() {
     for (id, start, end) in [(2, "d", "h"), (1, "", "d"), (3, "h", "")] {
         map.report(report(id, start, end).build()).unwrap();
     }
-    // They are kept when the regions are reported again.
+    // The bounds stay shared when the regions are reported again.
     map.report(report(2, "d", "h").build()).unwrap();
     for [left, right] in [[1, 2], [2, 3]] {
         let [left, right] = [left, right].map(|id| map.get(RegionId(id)).unwrap());
@@ -317,7 +318,7 @@ proptest! {
             1..60)
     ) {
         let mut map = RegionMap::default();
-        // The model: all live regions in a list, compared with everything.
+        // The model: a list of all live regions, compared by brute force.
         let mut model: Vec<(u64, u8, u8, u64, u64, u64, u64)> = Vec::new();
         let mut now = 0;
         for (id, start, length, version, conf_ver, leader, pause, absorbed) in reports {

@@ -80,7 +80,7 @@ fn a_store_that_lost_its_data_is_replaced_only_when_silent_and_by_a_new_store() 
     let replaced =
         stores.check_replace(&new_store, Time::from_millis(REPLACED_AFTER_MS)).unwrap().unwrap();
     assert_eq!((replaced.id, replaced.state), (StoreId(1), StoreState::Tombstone));
-    // A known store has a place of its own, and a free address is not taken from any store.
+    // A known store replaces no other, and a free address has no store to replace.
     let known = descriptor(2, "a:1");
     assert_eq!(stores.check_replace(&known, Time(u64::MAX)), Ok(None));
     assert_eq!(stores.check_replace(&descriptor(7, "c:1"), Time(u64::MAX)), Ok(None));
@@ -109,10 +109,10 @@ fn the_silence_of_a_store_carries_over_to_the_next_leader() {
     // Its later heartbeats may not have been made durable.
     assert_eq!(liveness(DAY_MS, DAY_MS + 79_999, 0), Liveness::Alive);
     assert_eq!(liveness(DAY_MS, DAY_MS + 80_000, 0), Liveness::Disconnected);
-    // Not only for a silence that an earlier leader recorded.
+    // A silence that only an earlier leader recorded does not make the store down.
     assert_eq!(liveness(DAY_MS, 2 * DAY_MS, 19_999), Liveness::Disconnected);
     assert_eq!(liveness(DAY_MS, 2 * DAY_MS, 20_000), Liveness::Down);
-    // All stores were silent for as long, because no leader listened.
+    // All stores were equally silent, because no leader listened.
     assert_eq!(liveness(DAY_MS, DAY_MS, 19_999), Liveness::Alive);
     // A store that never sent a heartbeat.
     assert_eq!(liveness(0, DAY_MS, 19_999), Liveness::Alive);
