@@ -19,7 +19,7 @@ exec </dev/null
 # One unit takes about 3 GiB of memory to compile.
 readonly UNITS=8
 readonly UNIT_MEMORY_KIB=$((3 * 1024 * 1024))
-# In an object of its own, which engine/src/checksum.cc stands in for.
+# This file gets an object of its own, so that the linker can replace it with engine/src/checksum.cc.
 readonly CHECKSUM=util/crc32c.cc
 readonly CARGO_SETTINGS=.cargo/rocksdb.toml
 
