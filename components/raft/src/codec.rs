@@ -1,9 +1,10 @@
-//! The codec: the byte forms that the driver stores and the transport carries as opaque data.
+//! The binary encodings of Raft state and messages. The driver stores them and the transport
+//! carries them as opaque data.
 //!
-//! Every form begins with its version. Numbers are LEB128, because most are small. A byte string
-//! has its length before it and is decoded as a slice of the input. Only the entries of an append
-//! are copied, because they outlive it. Decoding never panics, reserves no more memory than the
-//! input could fill, and refuses input with bytes left over.
+//! Every encoding begins with its format version. Numbers are LEB128, because most are small. A
+//! byte string is prefixed with its length and is decoded as a slice of the input. Only the entries
+//! of an append are copied, because they outlive the message. Decoding never panics, reserves no
+//! more memory than the input could fill, and rejects input with trailing bytes.
 
 use bytes::{Buf as _, Bytes};
 use thiserror::Error;
@@ -17,32 +18,32 @@ use crate::types::{
     Time,
 };
 
-/// The version of everything that is stored.
+/// The format version of all stored data.
 const FORMAT: u8 = 1;
 
-/// The version of everything that is sent.
+/// The format version of all messages.
 const WIRE_FORMAT: u8 = 2;
 
-/// Why bytes are not what they should be.
+/// Why the input could not be decoded.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
 pub enum DecodeError {
-    /// Written by another release.
+    /// The input has an unknown format version, because another release wrote it.
     #[error("format version {found} is unknown, this release reads {known}")]
     Version {
-        /// What was found.
+        /// The version in the input.
         found: u8,
-        /// What this release reads.
+        /// The version that this release reads.
         known: u8,
     },
     /// The input ends too early.
     #[error("the input ends within a field")]
     Truncated,
-    /// A kind, flag or number that is impossible.
+    /// A tag, flag or number has an invalid value.
     #[error("the field {field} has the impossible value {value}")]
     Value {
-        /// The field.
+        /// The name of the field.
         field: &'static str,
-        /// What it held.
+        /// The invalid value.
         value: u64,
     },
     /// Bytes follow the end of the encoding.
@@ -66,7 +67,8 @@ impl Input {
     }
 
     fn byte(&mut self) -> Result<u8, DecodeError> {
-        // To split it off would count one more user of the buffer, and one less.
+        // Read the byte in place. Splitting it off would increment and then decrement the buffer's
+        // reference count.
         self.0.try_get_u8().map_err(|_| DecodeError::Truncated)
     }
 
@@ -103,7 +105,8 @@ impl Input {
         Ok(self.0.split_to(length))
     }
 
-    /// A count of things that take at least one byte each.
+    /// Reads the length of a list whose items take at least one byte each, and checks it against
+    /// the remaining input.
     fn count(&mut self) -> Result<usize, DecodeError> {
         let count = self.number()?;
         match usize::try_from(count) {
@@ -157,7 +160,7 @@ fn put_commit(out: &mut Vec<u8>, commit: CommitPoint) {
 }
 
 impl Payload {
-    /// Appends the stored form to `out`.
+    /// Appends the storage encoding to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.push(FORMAT);
         match self {
@@ -185,7 +188,7 @@ impl Payload {
         }
     }
 
-    /// Reads the stored form. A command or context is a slice of `bytes`.
+    /// Decodes the storage encoding. A command or a context is returned as a slice of `bytes`.
     ///
     /// # Errors
     /// See [`DecodeError`].
@@ -221,7 +224,7 @@ impl Payload {
 }
 
 impl HardState {
-    /// Appends the stored form to `out`.
+    /// Appends the storage encoding to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.push(FORMAT);
         put_number(out, self.term.0);
@@ -229,7 +232,7 @@ impl HardState {
         put_number(out, self.commit.0);
     }
 
-    /// Reads the stored form.
+    /// Decodes the storage encoding.
     ///
     /// # Errors
     /// See [`DecodeError`].
@@ -243,13 +246,13 @@ impl HardState {
 }
 
 impl Configuration {
-    /// Appends the stored form to `out`.
+    /// Appends the storage encoding to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.push(FORMAT);
         self.put(out);
     }
 
-    /// Reads the stored form.
+    /// Decodes the storage encoding.
     ///
     /// # Errors
     /// See [`DecodeError`].
@@ -294,7 +297,7 @@ impl Configuration {
 }
 
 impl Message {
-    /// Appends the wire form to `out`.
+    /// Appends the wire encoding to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.push(WIRE_FORMAT);
         put_number(out, self.group.0);
@@ -304,8 +307,9 @@ impl Message {
         self.body.put(out);
     }
 
-    /// Reads the wire form. Data is a slice of `bytes`. The entries of an append hold nothing of
-    /// `bytes`: they stay in the log's cache, and `bytes` may be a small part of a large buffer.
+    /// Decodes the wire encoding. Snapshot data is returned as a slice of `bytes`. The entries of
+    /// an append are copied, because they stay in the log's cache and would otherwise pin `bytes`,
+    /// which may be a small part of a large buffer.
     ///
     /// # Errors
     /// See [`DecodeError`].
@@ -485,13 +489,14 @@ impl MessageBody {
     }
 }
 
-/// The entries of an append have consecutive indexes, which need not be sent.
+/// Encodes the entries of an append. Their indexes are consecutive, so they are not sent.
 fn put_entries(out: &mut Vec<u8>, entries: &Entries) {
     put_number(out, entries.len() as u64);
     let mut payload = Vec::new();
     for entry in entries.iter() {
         put_number(out, entry.term.0);
-        // Commands are most of the traffic, so a command is copied once, not twice.
+        // Commands are most of the traffic, so write them directly to `out`, which avoids a second
+        // copy.
         if let Payload::Command(command) = &entry.payload {
             put_number(out, command.len() as u64 + 2);
             out.extend_from_slice(&[FORMAT, 1]);
@@ -505,14 +510,15 @@ fn put_entries(out: &mut Vec<u8>, entries: &Entries) {
 }
 
 fn take_entries(input: &mut Input, prev_index: LogIndex) -> Result<Vec<Entry>, DecodeError> {
-    /// Term, length, version and kind: no entry is shorter on the wire.
+    /// The minimum size of an entry on the wire: one byte each for the term, the length, the
+    /// version and the kind.
     const MIN_ENTRY_BYTES: usize = 4;
     let count = input.count()?;
     if count > input.0.len() / MIN_ENTRY_BYTES {
         return Err(DecodeError::Truncated);
     }
     if count > 0 {
-        // All together, so that it costs one allocation. They leave the cache together, too.
+        // Copy all entries in one allocation. They are also evicted from the cache together.
         input.0 = Bytes::copy_from_slice(&input.0);
     }
     let mut entries = Vec::with_capacity(count);

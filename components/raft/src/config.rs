@@ -1,4 +1,5 @@
-//! Settings of a group: timeouts, size limits and protocol options, validated when a group is made.
+//! The settings of a group: timeouts, size limits and protocol options. They are validated when a
+//! group is created.
 
 use std::time::Duration;
 
@@ -6,50 +7,57 @@ use esker_mutants::bug;
 
 use crate::configuration::ConfigError;
 
-/// How many election timeouts the least preferred candidate waits before the
-/// usual random one.
+/// The number of extra election timeouts that the lowest-priority peer waits before its usual
+/// randomized timeout.
 pub const MAX_PRIORITY_DELAY_TIMEOUTS: u32 = 4;
 
-/// How many election timeouts a witness waits at least, so that a peer with data goes first.
+/// The minimum number of extra election timeouts that a witness waits, so that a peer with data
+/// campaigns first.
 pub const WITNESS_DELAY_TIMEOUTS: u32 = 1;
 
-/// Settings that the groups of a node share. All peers of a group should agree on the times and on
-/// `check_quorum`. Leases rely on that agreement, also while a new value is being rolled out.
+/// The settings that all groups on a node share. All peers of a group should agree on the timeouts
+/// and on `check_quorum`. Leases rely on that agreement, even while a new value is being rolled
+/// out.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Config {
-    /// A follower campaigns after one to one and a half of these without a leader.
+    /// A follower campaigns when it has not heard from a leader for a random time between 1 and 1.5
+    /// times this timeout.
     pub election_timeout: Duration,
-    /// After a restart a peer elects nobody for this long, or for an election timeout if that is longer. It
-    /// covers a promise that the peer gave when its election timeout was another.
+    /// After a restart, a peer withholds its vote for this long, or for one election timeout if
+    /// that is longer. This covers a promise that the peer made to a leader before the restart,
+    /// when its election timeout may have been longer.
     pub restart_promise: Duration,
     /// How often a leader sends heartbeats, unless every follower has replied to a newer message.
     pub heartbeat_interval: Duration,
-    /// How far the clocks of two peers may differ in speed. While one clock measures a second, no
-    /// other measures less than one minus this many seconds. A lease is shorter by this share.
+    /// The maximum difference in speed between the clocks of two peers, as a fraction. While one
+    /// clock advances by a second, every other clock advances by at least `1 - max_clock_drift`
+    /// seconds. Leases are shortened by this fraction.
     pub max_clock_drift: f64,
-    /// Bytes of one proposal, header included: see [`crate::Payload::bytes`].
+    /// The maximum size of one proposal, including its header. See [`crate::Payload::bytes`].
     pub max_entry_bytes: usize,
-    /// Bytes of entries in one append, at least one entry.
+    /// The maximum size of the entries in one append. A single larger entry is still sent.
     pub max_append_bytes: usize,
-    /// Appends to one follower that have not been acknowledged.
+    /// The maximum number of unacknowledged appends to one follower.
     pub max_inflight_messages: usize,
-    /// Bytes of entries in these appends.
+    /// The maximum total size of the entries in unacknowledged appends to one follower.
     pub max_inflight_bytes: usize,
-    /// Bytes of proposals that are not committed; at least one proposal fits.
+    /// The maximum total size of uncommitted proposals. A single proposal is accepted even if it is
+    /// larger.
     pub max_uncommitted_bytes: usize,
-    /// Bytes of entries that stay in memory after they were persisted and applied,
-    /// for followers that lag a little.
+    /// The maximum size of the entries that stay cached after they are persisted and applied. The
+    /// cache serves followers that lag slightly.
     pub max_entry_cache_bytes: usize,
-    /// A peer asks whether it could win an election before it raises the term.
+    /// Whether a peer checks that it could win an election before it increments its term.
     pub pre_vote: bool,
-    /// A leader that hears from no quorum steps down, and followers of a live leader elect no
-    /// other. Leases need this setting.
+    /// Whether a leader steps down when it does not hear from a quorum, and the followers of a live
+    /// leader refuse to vote for another peer. Leases require this setting.
     pub check_quorum: bool,
-    /// A leader tells its followers at once of every commit. Otherwise they learn of most commits
-    /// with the next append or heartbeat, which saves a message for each follower and round of
-    /// entries: see [`crate::Group::announce_commit`].
+    /// Whether a leader notifies its followers of every commit immediately. Otherwise they learn of
+    /// most commits from the next append or heartbeat, which saves one message per follower for
+    /// each batch of entries. See [`crate::Group::announce_commit`].
     pub prompt_commits: bool,
-    /// All of a peer's randomness follows from this seed and the peer's identity.
+    /// The random seed. Together with the peer's identity it determines all of the peer's random
+    /// choices.
     pub seed: u64,
 }
 
@@ -104,7 +112,7 @@ impl Config {
         Ok(())
     }
 
-    /// How long a lease lasts from the moment that its round was sent.
+    /// The duration of a lease, counted from when the acknowledged message was sent.
     pub(crate) fn lease(&self) -> Duration {
         if bug!(IgnoreClockDrift) {
             return self.election_timeout;

@@ -1,10 +1,10 @@
 //! Configurations: the members of a group, and how they change.
 //!
-//! A change of at most one voter takes effect in one step, because any majority
-//! of the members before meets any majority after. Everything else goes through
-//! a *joint* configuration, in which elections and commits need a majority of
-//! the old voters **and** one of the new (Raft §6), so that at no moment two
-//! disjoint groups of peers can decide.
+//! A change of at most one voter takes effect in one step, because every majority of the old voters
+//! intersects every majority of the new voters. Any other change goes through a *joint*
+//! configuration, in which elections and commits need a majority of the old voters **and** a
+//! majority of the new voters (Raft §6). Two disjoint sets of peers can therefore never both form a
+//! quorum.
 
 use esker_mutants::bug;
 use thiserror::Error;
@@ -13,125 +13,124 @@ use crate::log::LogReadError;
 use crate::peer_set::PeerSet;
 use crate::types::{ChangeStep, ConfChange, LeaveJoint, LogIndex, PeerId, Term};
 
-/// How many peers a configuration may name. The number is small, because quorums of few peers are
+/// The maximum number of peers in a configuration. It is small, because quorums of few peers are
 /// counted on the stack and every leader tracks all peers.
 pub const MAX_PEERS: usize = 64;
 
 /// The members of a group.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Configuration {
-    /// The voters; in a joint configuration those of the new one.
+    /// The voters. In a joint configuration these are the new voters.
     pub voters: PeerSet,
-    /// The old voters while the configuration is joint, else empty.
+    /// The old voters of a joint configuration. The set is empty if the configuration is not joint.
     pub voters_outgoing: PeerSet,
     /// Peers that receive the log and have no vote.
     pub learners: PeerSet,
-    /// Voters of the old configuration that become learners when it is left.
+    /// The old voters that become learners when the joint configuration ends.
     pub learners_next: PeerSet,
-    /// Which of the voters, old and new, are witnesses: they vote, and lead only to transfer
-    /// leadership.
+    /// The voters, old or new, that are witnesses. A witness votes, but leads only to transfer
+    /// leadership to a peer with data.
     pub witnesses: PeerSet,
-    /// Whether the leader ends the joint configuration by itself.
+    /// Whether the leader leaves the joint configuration automatically.
     pub auto_leave: bool,
 }
 
 crate::impl_prefetch!(Configuration: voters);
 
-/// Why a configuration, a setting or restored state is refused.
+/// Why a configuration, a setting or the restored state is invalid.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum ConfigError {
-    /// A leave without a joint configuration.
+    /// The change would leave a joint configuration, but the configuration is not joint.
     #[error("there is no joint configuration to leave")]
     NotJoint,
-    /// Steps on top of a joint configuration.
+    /// The change has steps, but the configuration is already joint.
     #[error("the configuration is joint already: leave it first")]
     AlreadyJoint,
-    /// No peer could lead afterwards.
+    /// The change would leave no peer that can lead.
     #[error("the change would leave no voter that can lead")]
     NoVoters,
-    /// Two steps about one peer have no clear meaning.
+    /// The change has two steps for one peer, which is ambiguous.
     #[error("the change names peer {0} twice")]
     NamedTwice(PeerId),
-    /// A peer has two roles of which it can have only one.
+    /// A peer has two mutually exclusive roles.
     #[error("peer {0} has two roles that exclude each other")]
     TwoRoles(PeerId),
-    /// Peer 0 stands for "none" in stored forms.
+    /// Peer id 0 is reserved. It stands for "none" in the storage encoding.
     #[error("peer id 0 is not a peer")]
     InvalidPeer,
-    /// A witness stores no data, so it cannot become a replica in place.
+    /// A witness stores no data, so it cannot be converted to a full replica.
     #[error("peer {0} is a witness and holds no data: remove it and add a new peer")]
     WitnessHasNoData(PeerId),
-    /// With a majority of witnesses, an entry could be committed that no peer has applied to any
-    /// data.
+    /// Witnesses would be a majority. They could then commit an entry that no peer with data has.
     #[error("{witnesses} of {voters} voters would be witnesses: they must be no majority")]
     WitnessMajority {
-        /// How many of the old or the new voters are witnesses.
+        /// The number of witnesses among the old voters or among the new voters.
         witnesses: usize,
-        /// How many voters that configuration has.
+        /// The total number of those voters.
         voters: usize,
     },
-    /// Too many members.
+    /// The configuration has too many members.
     #[error("{0} peers are more than the limit of {MAX_PEERS}")]
     TooManyPeers(usize),
-    /// A timing or a size that cannot work.
+    /// A timeout or a size limit has an unusable value.
     #[error("the setting {name} is out of range: {reason}")]
     Setting {
-        /// The field of [`crate::Config`].
+        /// The name of the field in [`crate::Config`].
         name: &'static str,
-        /// What it must be.
+        /// The requirement that the value violates.
         reason: &'static str,
     },
     /// The restored log cannot be read.
     #[error(transparent)]
     Log(#[from] LogReadError),
-    /// Applied, compacted or committed state beyond the end of the log.
+    /// The applied, commit or compacted index is beyond the end of the log.
     #[error("peer {peer} restored {what} {index} but its log ends at {last}")]
     BeyondLog {
-        /// The peer.
+        /// The peer that was being restored.
         peer: PeerId,
-        /// Which index.
+        /// The name of the index.
         what: &'static str,
-        /// Its value.
+        /// The value of the index.
         index: LogIndex,
-        /// Where the log ends.
+        /// The last index of the log.
         last: LogIndex,
     },
-    /// The log has entries of a term that the hard state has not seen.
+    /// The log has entries from a later term than the term in the hard state.
     #[error("peer {peer} restored term {term} but its log ends in term {last}")]
     TermBehindLog {
-        /// The peer.
+        /// The peer that was being restored.
         peer: PeerId,
         /// The hard state's term.
         term: Term,
         /// The term of the last entry.
         last: Term,
     },
-    /// The state machine lacks what the log has dropped.
+    /// The log was compacted beyond the applied index, so the state machine cannot catch up.
     #[error("peer {peer} restored applied index {applied} but its log begins after {compacted}")]
     AppliedBehindLog {
-        /// The peer.
+        /// The peer that was being restored.
         peer: PeerId,
         /// The applied index.
         applied: LogIndex,
-        /// The last index that the log no longer has.
+        /// The last compacted index.
         compacted: LogIndex,
     },
 }
 
 impl Configuration {
-    /// A configuration of plain voters.
+    /// Creates a configuration with these voters and no other members.
     pub fn of_voters(voters: impl IntoIterator<Item = PeerId>) -> Self {
         Configuration { voters: voters.into_iter().collect(), ..Configuration::default() }
     }
 
-    /// Whether two majorities are needed.
+    /// Whether this is a joint configuration, in which a quorum needs two majorities.
     #[must_use]
     pub fn is_joint(&self) -> bool {
         !self.voters_outgoing.is_empty()
     }
 
-    /// Whether there is no member. A new replica that knows nothing of its group yet has such a
-    /// configuration.
+    /// Whether the configuration has no members. This is the case for a new replica that has not
+    /// learned its group's configuration yet.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.voters.is_empty()
@@ -149,7 +148,7 @@ impl Configuration {
         self.voters.contains(&peer) || self.voters_outgoing.contains(&peer)
     }
 
-    /// Whether the peer only receives the log.
+    /// Whether the peer is a learner, which receives the log but does not vote.
     #[must_use]
     pub fn is_learner(&self, peer: PeerId) -> bool {
         self.learners.contains(&peer)
@@ -161,16 +160,16 @@ impl Configuration {
         self.witnesses.contains(&peer)
     }
 
-    /// Every member, in order, each once.
+    /// Iterates over all members in a fixed order, without duplicates.
     pub fn peers(&self) -> impl Iterator<Item = PeerId> + '_ {
         let outgoing = self.voters_outgoing.iter().filter(|peer| !self.voters.contains(peer));
         self.voters.iter().chain(outgoing).chain(self.learners.iter()).copied()
     }
 
-    /// The configuration after `change`, if it is possible from this one.
+    /// Returns the configuration that results from applying `change` to this one.
     ///
     /// # Errors
-    /// See [`ConfigError`]; the configuration itself is never changed.
+    /// See [`ConfigError`]. `self` is never modified.
     pub fn changed(&self, change: &ConfChange) -> Result<Configuration, ConfigError> {
         if change.steps.is_empty() { self.left() } else { self.entered(change) }
     }
@@ -215,7 +214,8 @@ impl Configuration {
         if jointly || change.leave == LeaveJoint::Explicit {
             next.voters_outgoing.clone_from(&self.voters);
             next.auto_leave = change.leave == LeaveJoint::Auto;
-            // A voter that becomes a learner keeps its old vote until the end.
+            // A voter that is being demoted to a learner keeps its vote in the old configuration
+            // until the joint configuration ends.
             let outgoing = &next.voters_outgoing;
             let demoted = next.learners.iter().filter(|peer| outgoing.contains(peer));
             next.learners_next = demoted.copied().collect();
@@ -227,8 +227,8 @@ impl Configuration {
         Ok(next)
     }
 
-    /// Checks that this is a configuration that a group can have. A configuration from a disk or
-    /// another peer may be none.
+    /// Checks that the configuration is valid. One that was read from disk or received from another
+    /// peer may not be.
     ///
     /// # Errors
     /// See [`ConfigError`].
@@ -258,7 +258,7 @@ impl Configuration {
         if let Some(peer) = learners.iter().find(|peer| self.is_voter(**peer)) {
             return Err(ConfigError::TwoRoles(*peer));
         }
-        // A peer that is yet to become a learner votes in the old configuration only.
+        // A peer that is waiting to become a learner must be a voter in the old configuration only.
         let yet = |peer: &&PeerId| !voters_outgoing.contains(peer) || voters.contains(peer);
         if let Some(peer) = learners_next.iter().find(yet) {
             return Err(ConfigError::TwoRoles(*peer));
@@ -288,7 +288,8 @@ impl Configuration {
                 self.witnesses.insert(peer);
             }
             ChangeStep::Remove(peer) => {
-                // A witness keeps its flag as long as its old vote counts.
+                // A removed witness keeps its flag for as long as it votes in the old
+                // configuration.
                 self.voters.remove(&peer);
                 self.learners.remove(&peer);
             }

@@ -1,9 +1,9 @@
 //! Shared batches of log entries, and the entry cache.
 //!
-//! An entry is made once and then needed many times: in the cache, by the disk, in the message to
-//! each follower, by the state machine. The entries that are appended between two Readies become
-//! one shared *batch*, and every user holds a reference to it. So the cost of an entry does not
-//! grow with the number of its users.
+//! An entry is created once and then has many consumers: the cache, the disk writer, the message to
+//! each follower, and the state machine. The entries that are appended between two Readies become
+//! one reference-counted *batch* that all consumers share, so the cost of an entry does not grow
+//! with their number.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -11,12 +11,12 @@ use std::sync::Arc;
 
 use crate::types::{Entry, LogIndex};
 
-/// A part of one shared batch; at least one entry.
+/// A non-empty slice of one shared batch.
 #[derive(Clone)]
 struct Segment {
     batch: Arc<[Entry]>,
-    /// The index of the entry at `from`. It is kept here so that the search for a segment does not
-    /// touch the memory of every batch.
+    /// The index of the entry at `from`. It is duplicated here so that searching for a segment does
+    /// not touch the memory of every batch.
     first: LogIndex,
     from: u32,
     to: u32,
@@ -25,21 +25,22 @@ struct Segment {
 
 crate::impl_prefetch!(Segment: batch);
 
-/// Consecutive entries of a log. A clone shares them.
+/// A sequence of consecutive log entries. Cloning it shares the entries instead of copying them.
 ///
-/// Made from a `Vec<Entry>` or collected from an iterator; read through
-/// [`Entries::iter`] and its relatives.
+/// Create it from a `Vec<Entry>` or collect it from an iterator. Read it with [`Entries::iter`] and
+/// the other accessors.
 #[derive(Clone, Default)]
 pub struct Entries {
     first: Option<Segment>,
-    /// Almost always empty, so it is a thin pointer.
+    /// The segments after the first. There are almost never any, so they are behind a thin pointer.
     #[allow(clippy::box_collection, reason = "a vector here would make every message larger")]
     more: Option<Box<Vec<Segment>>>,
 }
 
 impl Segment {
     fn new(batch: Arc<[Entry]>, bytes: usize) -> Option<Segment> {
-        // A batch is bounded by the limit on uncommitted bytes or by what fits into a message.
+        // The size of a batch is bounded by the limit on uncommitted bytes or by the size of a
+        // message.
         let to = u32::try_from(batch.len()).expect("a batch has less than 2^32 entries");
         let first = batch.first()?.index;
         Some(Segment { batch, first, from: 0, to, bytes })
@@ -80,7 +81,8 @@ impl Segment {
         Some(part)
     }
 
-    /// As many entries from the beginning of the segment as fit, at least one if `any`.
+    /// The longest prefix of the segment that fits in `max_bytes`. If `any` is set, it has at least
+    /// one entry even if that entry does not fit.
     fn fitting(self, max_bytes: usize, any: bool) -> Option<Segment> {
         if self.bytes <= max_bytes {
             return Some(self);
@@ -96,7 +98,7 @@ impl Segment {
 }
 
 impl Entries {
-    /// The entries in order.
+    /// Iterates over the entries in log order.
     #[must_use]
     #[inline]
     pub fn iter(&self) -> Iter<'_> {
@@ -113,7 +115,7 @@ impl Entries {
         self.more.as_ref().and_then(|more| more.last()).or(self.first.as_ref())
     }
 
-    /// How many there are.
+    /// The number of entries.
     #[must_use]
     #[inline]
     pub fn len(&self) -> usize {
@@ -122,21 +124,21 @@ impl Entries {
         first + more.iter().map(Segment::len).sum::<usize>()
     }
 
-    /// Whether there are none.
+    /// Whether there are no entries.
     #[must_use]
     #[inline]
     pub fn is_empty(&self) -> bool {
         self.first.is_none()
     }
 
-    /// The first one.
+    /// The first entry.
     #[must_use]
     #[inline]
     pub fn first(&self) -> Option<&Entry> {
         self.first.as_ref().and_then(|segment| segment.entries().first())
     }
 
-    /// The last one.
+    /// The last entry.
     #[must_use]
     #[inline]
     pub fn last(&self) -> Option<&Entry> {
@@ -176,7 +178,7 @@ impl Entries {
     }
 }
 
-/// The entries of [`Entries`], in order.
+/// An iterator over [`Entries`], in log order.
 #[derive(Clone)]
 pub struct Iter<'a> {
     here: std::slice::Iter<'a, Entry>,
@@ -242,13 +244,13 @@ impl fmt::Debug for Entries {
     }
 }
 
-/// The newest entries of a log, in memory.
+/// An in-memory cache of the newest entries of a log.
 #[derive(Default)]
 pub(crate) struct Cache {
     segments: VecDeque<Segment>,
     bytes: usize,
-    /// The entries that were appended one by one since the last batch was made. Its capacity is
-    /// kept.
+    /// The entries that were appended individually since the last batch was sealed. The vector's
+    /// capacity is reused.
     tail: Vec<Entry>,
     tail_bytes: usize,
 }
@@ -269,7 +271,8 @@ impl Cache {
         }
     }
 
-    /// Checks that the cache ends with the log, at `last`, and that the byte counts fit.
+    /// Checks that the cache ends at `last`, the log's last index, and that the byte counts are
+    /// consistent with the contents.
     pub fn check_invariants(&self, last: LogIndex) {
         let sealed = self.segments.back().map(|segment| segment.end().prev());
         let end = self.tail.last().map(|entry| entry.index).or(sealed);
@@ -308,7 +311,7 @@ impl Cache {
         }
     }
 
-    /// Makes the entries that were added one by one a batch that can be shared.
+    /// Turns the individually appended entries into a batch that can be shared.
     #[inline]
     pub fn seal(&mut self) {
         if self.tail.is_empty() {
@@ -320,12 +323,11 @@ impl Cache {
         self.segments.extend(Segment::new(batch, bytes));
     }
 
-    /// Adds to `found`, which is empty, the entries in `[low, high)` that are in
-    /// batches: at least one if there are any, and no more than fit in `max_bytes`
-    /// beyond the first.
+    /// Fills `found`, which must be empty, with the sealed entries in `[low, high)`. It stops at
+    /// `max_bytes`, but includes the first entry regardless of its size.
     #[inline]
     pub fn slice(&self, low: LogIndex, high: LogIndex, max_bytes: usize, found: &mut Entries) {
-        // In most calls only the newest batch is wanted.
+        // Most calls ask for exactly the newest batch.
         if let Some(last) = self.segments.back()
             && last.first == low
             && last.end() <= high
@@ -356,7 +358,7 @@ impl Cache {
         }
     }
 
-    /// The bytes of the entries in `(after, up_to]` that are in the cache.
+    /// The total size of the cached entries in `(after, up_to]`.
     pub fn bytes_between(&self, after: LogIndex, up_to: LogIndex) -> usize {
         let position = self.position(after.next()).unwrap_or(0);
         let mut bytes = 0;

@@ -1,11 +1,11 @@
-//! One peer of one group: the state machine that everything else serves.
+//! [`Group`], the Raft state machine of one peer. It is the centre of this crate.
 //!
-//! Inputs are methods that return at once. Their effects are collected and come out of
-//! [`Group::ready`]. The modules: `step` sorts messages by term, `election` campaigns and votes,
-//! `follower` handles a leader's messages, and `leader` replicates and commits. `membership`
-//! changes the members, `transfer` moves leadership, `reads` serves ReadIndex, `quiesce` lets an
-//! idle group send nothing, `timing` owns the deadlines, `output` makes the Ready, and `invariants`
-//! checks the state.
+//! Inputs are method calls that never block. Their effects accumulate until [`Group::ready`]
+//! returns them. Each submodule implements one part: `step` dispatches messages by term, `election`
+//! campaigns and votes, `follower` handles a leader's messages, and `leader` replicates and
+//! commits. `membership` changes the members, `transfer` moves leadership, `reads` serves
+//! ReadIndex, `quiesce` silences an idle group, `timing` owns the deadlines, `output` builds the
+//! Ready, and `invariants` checks the state.
 
 mod election;
 mod follower;
@@ -44,27 +44,27 @@ use crate::ready::{ReadyNumber, RoleChange, RoleKind};
 use crate::snapshot::SnapshotMeta;
 use crate::types::{HardState, Identity, LogIndex, PeerId, Term, Time};
 
-/// What the driver found on its disk.
+/// The durable state that the driver has read from disk.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Restored {
     /// The hard state that was written last.
     pub hard_state: HardState,
     /// The members as of `applied`.
     pub configuration: Configuration,
-    /// The last index that the log no longer has, and its term.
+    /// The index and term of the last compacted entry.
     pub compacted: (LogIndex, Term),
-    /// The last index of the log, and its term; `compacted` if the log is empty.
+    /// The index and term of the last entry. They equal `compacted` if the log is empty.
     pub last: (LogIndex, Term),
     /// The last index that the state machine has applied.
     pub applied: LogIndex,
 }
 
-/// How sending a snapshot ended.
+/// The outcome of sending a snapshot.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SnapshotOutcome {
     /// The receiver has the whole snapshot, and will reply when it is installed.
     Delivered,
-    /// The snapshot was lost. The group will ask for one again.
+    /// The snapshot was lost. The group will request another one.
     Failed,
 }
 
@@ -72,7 +72,7 @@ pub enum SnapshotOutcome {
 #[derive(Debug)]
 struct Installing {
     meta: Box<SnapshotMeta>,
-    /// Taken by the Ready that asks for it.
+    /// The snapshot's data, until a Ready hands it to the driver.
     data: Option<Bytes>,
 }
 
@@ -83,52 +83,52 @@ pub struct Group<R> {
     config: Arc<Config>,
     priority: i32,
     log: Log<R>,
-    /// As of the applied index.
+    /// The configuration as of the applied index.
     configuration: Configuration,
     term: Term,
     vote: Option<PeerId>,
     role: Role,
     /// The time of the latest input.
     now: Time,
-    /// Until then this peer has promised a live leader to elect no other. That leader's lease
-    /// relies on the promise. The field is not part of the role, so that no change of role forgets
-    /// the promise.
+    /// The end of this peer's promise to a live leader not to vote for another peer. That leader's
+    /// lease relies on the promise. The field is not part of `role`, so that the promise survives
+    /// every change of role.
     in_lease_until: Time,
-    /// Without one, this group never quiesces.
+    /// The source of store liveness. Without it the group never quiesces.
     liveness: Option<SharedLiveness>,
-    /// The leader that this peer supports, so that it may be quiescent.
+    /// The leader that this peer supports, which allows that leader to quiesce.
     supported: Option<Box<SupportedLeader>>,
     random: Random,
-    /// How often this peer has asked for pre-votes since it heard a leader.
+    /// The number of pre-vote rounds that this peer has started since it last heard from a leader.
     attempts: u8,
-    /// Names the batches of reads passed on to leaders.
+    /// The counter that numbers the batches of reads forwarded to a leader.
     next_batch: u64,
-    /// Boxed, because it is rare and large.
+    /// The snapshot that is being installed. It is boxed because it is rare and large.
     installing: Option<Box<Installing>>,
     outbox: Outbox,
     last_ready: ReadyNumber,
     persisted_ready: ReadyNumber,
-    /// The Readies since the last durable one that count towards [`crate::MAX_REPLY_READIES`].
+    /// The number of Readies since the last durable one that count towards
+    /// [`crate::MAX_REPLY_READIES`].
     reply_readies: u8,
     reported_state: HardState,
     /// The Ready that carried the term and vote of `reported_state`.
     vote_ready: ReadyNumber,
     reported_role: RoleChange,
-    /// Whether something was written or applied since memory was last freed.
+    /// Whether any entry was written or applied since the last check for idleness.
     busy: bool,
-    /// The driver applies backpressure: it takes no more committed entries.
+    /// Whether the driver is applying backpressure and accepts no more committed entries.
     holds_committed: bool,
 }
 
 crate::impl_prefetch!(Group<R>: log, configuration, role, supported, outbox);
 
 impl<R: LogReader> Group<R> {
-    /// Makes a peer that has run before. Before it stopped, the peer may have promised a leader to
-    /// elect no other, so it gives no vote for one election timeout.
+    /// Restores a peer that has run before. It may have promised a leader not to vote for another
+    /// peer before it stopped, so it withholds its vote for one election timeout.
     ///
     /// # Errors
-    /// If the settings are impossible, the restored state contradicts itself, or the log cannot be
-    /// read.
+    /// If the settings are invalid, the restored state is inconsistent, or the log cannot be read.
     pub fn new(
         me: Identity,
         config: Arc<Config>,
@@ -141,9 +141,9 @@ impl<R: LogReader> Group<R> {
         }
         let has_applied_all = restored.applied == restored.last.0;
         bug!(AssumeSoleVoterBeforeApply, has_applied_all = true);
-        // A peer is free of such a promise if it is the only voter and has nothing left to apply
-        // that could add another. A leader of the earlier members has had no lease since it
-        // proposed the change that left this voter alone.
+        // A peer is not bound by such a promise if it is the only voter and has no unapplied entry
+        // that could add another. A leader of the previous configuration gave up its lease when it
+        // proposed the change that left this peer as the only voter.
         let alone = restored.configuration.voters.len() == 1
             && restored.configuration.is_voter(me.peer)
             && !restored.configuration.is_joint()
@@ -161,12 +161,11 @@ impl<R: LogReader> Group<R> {
         Ok(group)
     }
 
-    /// Makes a peer that never ran, on any disk. It has promised nothing, so it may vote and
-    /// campaign at once.
+    /// Creates a peer that has never run, on this disk or any other. It has made no promises, so it
+    /// may vote and campaign immediately.
     ///
     /// # Errors
-    /// If the settings are impossible, the restored state contradicts itself, or the log cannot be
-    /// read.
+    /// If the settings are invalid, the restored state is inconsistent, or the log cannot be read.
     pub fn create(
         me: Identity,
         config: Arc<Config>,
@@ -200,14 +199,14 @@ impl<R: LogReader> Group<R> {
             let term = hard_state.term;
             return Err(ConfigError::TermBehindLog { peer, term, last: last.1 });
         }
-        // A commit index alone need not be synced, so the stored one may lag behind the applied
-        // index.
+        // A change of only the commit index is not synced, so the stored commit index may be behind
+        // the applied index.
         let commit = hard_state.commit.max(applied);
         let log = Log::new(reader, compacted, last, commit, applied, config.max_entry_cache_bytes)?;
         let seed = config.seed ^ peer.0.rotate_left(32) ^ now.0.rotate_left(17);
         let mut random = Random::new(seed);
-        // A reply that was in flight when this peer stopped must not be taken for the reply to a
-        // batch that it asks for now.
+        // Start at a random batch number, so that a reply that was in flight when this peer stopped
+        // is not mistaken for the reply to a new batch.
         let next_batch = random.next() >> 1;
         let HardState { term, vote, .. } = hard_state;
         let mut group = Group {
@@ -242,10 +241,11 @@ impl<R: LogReader> Group<R> {
         Ok(group)
     }
 
-    /// Sets how willing this peer is to lead. With zero, the default, or more, it campaigns as
-    /// usual. Below zero it waits that many election timeouts longer, up to
-    /// [`MAX_PRIORITY_DELAY_TIMEOUTS`], so that others go first. Without [`Config::pre_vote`] a
-    /// peer with a shorter timeout that cannot win may keep raising the term of one that could.
+    /// Sets this peer's election priority. At zero, the default, or above, the peer campaigns as
+    /// usual. A negative priority delays its campaign by that many election timeouts, up to
+    /// [`MAX_PRIORITY_DELAY_TIMEOUTS`], so that other peers go first. Without [`Config::pre_vote`],
+    /// a peer that has a shorter timeout but cannot win may keep raising the term and so keep out a
+    /// peer that could.
     ///
     /// [`MAX_PRIORITY_DELAY_TIMEOUTS`]: crate::MAX_PRIORITY_DELAY_TIMEOUTS
     pub fn set_priority(&mut self, priority: i32) {
@@ -262,7 +262,8 @@ impl<R: LogReader> Group<R> {
     /// Reports that Ready `ready` and all Readies before it are durable.
     ///
     /// # Panics
-    /// If there was no such Ready, because a driver that loses count loses data.
+    /// If no Ready with this number was issued. A driver that miscounts its Readies would lose
+    /// data.
     pub fn persisted(&mut self, now: Time, ready: ReadyNumber) {
         assert!(
             ready <= self.last_ready,
@@ -293,21 +294,21 @@ impl<R: LogReader> Group<R> {
         self.log.is_applying()
     }
 
-    /// Whether Readies are to carry no committed entries, as backpressure from the driver. They
-    /// come when the hold ends.
+    /// Sets whether committed entries are withheld from Readies. The driver uses this for
+    /// backpressure. The entries are delivered when the hold is released.
     pub fn hold_committed(&mut self, hold: bool) {
         self.holds_committed = hold;
     }
 
-    /// Whether there are committed entries that a Ready would carry if it were not for
-    /// [`Group::hold_committed`].
+    /// Whether [`Group::hold_committed`] is withholding committed entries that a Ready would
+    /// otherwise carry.
     #[must_use]
     pub fn has_held_committed(&self) -> bool {
         self.holds_committed && self.installing.is_none() && self.log.has_emittable()
     }
 
-    /// Reports that entries are there for which the [`LogReader`] has returned
-    /// [`LogReadError::Pending`](crate::LogReadError::Pending).
+    /// Reports that the entries for which the [`LogReader`] returned
+    /// [`LogReadError::Pending`](crate::LogReadError::Pending) are now available.
     pub fn fetched(&mut self) {
         self.log.fetched();
         if let Role::Leader(leader) = &mut self.role {
@@ -321,18 +322,19 @@ impl<R: LogReader> Group<R> {
         self.log.term(index)
     }
 
-    /// Reports that the driver has dropped the log up to `index`. The entry at `index` had `term`.
+    /// Reports that the driver has compacted the log up to `index`. `term` is the term of the entry
+    /// at `index`.
     pub fn compacted(&mut self, index: LogIndex, term: Term) {
         self.log.compact(index, term);
     }
 
-    /// This peer.
+    /// This peer's id.
     #[must_use]
     pub fn id(&self) -> PeerId {
         self.me.peer
     }
 
-    /// This peer and its group.
+    /// The ids of this peer and its group.
     #[must_use]
     pub fn identity(&self) -> Identity {
         self.me
@@ -350,7 +352,7 @@ impl<R: LogReader> Group<R> {
         self.term
     }
 
-    /// The leader of that term, if this peer knows it.
+    /// The leader of the current term, if this peer knows it.
     #[must_use]
     pub fn leader(&self) -> Option<PeerId> {
         match &self.role {
@@ -372,13 +374,13 @@ impl<R: LogReader> Group<R> {
         self.log.applied()
     }
 
-    /// The highest index known to be durable here.
+    /// The highest index that is known to be durable on this peer.
     #[must_use]
     pub fn persisted_index(&self) -> LogIndex {
         self.log.persisted()
     }
 
-    /// The end of the log, durable or not.
+    /// The index of the last entry, whether or not it is durable.
     #[must_use]
     pub fn last_index(&self) -> LogIndex {
         self.log.last_index()
@@ -396,7 +398,7 @@ impl<R: LogReader> Group<R> {
         &self.configuration
     }
 
-    /// The driver's log, as it was lent.
+    /// The log reader that the driver supplied.
     #[must_use]
     pub fn reader(&self) -> &R {
         self.log.reader()
@@ -408,7 +410,8 @@ impl<R: LogReader> Group<R> {
         HardState { term: self.term, vote: self.vote, commit: self.log.commit() }
     }
 
-    /// A leader's view of every member, itself included. On a peer that does not lead it is empty.
+    /// The replication progress of every member, including this peer. It is empty unless this peer
+    /// is the leader.
     pub fn progress(&self) -> impl Iterator<Item = (PeerId, Progress)> + '_ {
         let trackers = match &self.role {
             Role::Leader(leader) => leader.trackers.as_slice(),
@@ -429,28 +432,28 @@ impl<R: LogReader> Group<R> {
         })
     }
 
-    /// The bytes of entries that this group has in memory although they can be read back: they are
-    /// durable here, and committed.
+    /// The total size of the cached entries that can be evicted, because they are committed and
+    /// durable on this peer and so can be read back.
     #[must_use]
     pub fn evictable_bytes(&self) -> usize {
         self.log.evictable_bytes()
     }
 
-    /// Drops the oldest of these entries, until there are no more than so many bytes of them. For a
-    /// driver that bounds what all its groups have together.
+    /// Evicts the oldest entries from the cache until at most `bytes` evictable bytes remain. A
+    /// driver uses this to bound the total cache size of all its groups.
     pub fn trim_cache(&mut self, bytes: usize) {
         self.log.trim(bytes);
     }
 
-    /// Drops all entries from memory, also those that are not committed. They are read back when they
-    /// are needed, as after a restart. Returns whether it did: a leader keeps its entries, and so does a
-    /// peer that has some to write.
+    /// Evicts all entries from the cache, including uncommitted ones. They are read back on demand,
+    /// as after a restart. Returns false and evicts nothing if this peer is the leader or has
+    /// entries that are not written yet.
     pub fn clear_cache(&mut self) -> bool {
         !matches!(self.role, Role::Leader(_)) && self.log.clear_cache()
     }
 
-    /// Frees memory that an idle group does not need. A group does so by itself between two
-    /// heartbeats without work.
+    /// Frees memory that an idle group does not need. A group does this automatically after a
+    /// heartbeat interval without work.
     pub fn shrink(&mut self) {
         self.log.shrink();
         self.outbox.shrink();

@@ -1,11 +1,11 @@
 //! Raft for one group of peers: the consensus core of Esker, without a clock, a
 //! disk, a socket or a thread.
 //!
-//! This text describes the protocol as it is implemented. "Raft" with a section is Ongaro and
-//! Ousterhout, "In Search of an Understandable Consensus Algorithm" (the extended version);
-//! "dissertation" is Ongaro's, "Consensus: Bridging Theory and Practice". `docs/design/raft.md`
-//! describes the same protocol by its hazards: each classic hazard, how it is met, and the test
-//! that shows it.
+//! This page describes the protocol as it is implemented. Citations of "Raft" refer to Ongaro and
+//! Ousterhout, "In Search of an Understandable Consensus Algorithm" (the extended version).
+//! Citations of the "dissertation" refer to Ongaro, "Consensus: Bridging Theory and Practice".
+//! `docs/design/raft.md` lists the classic hazards of the protocol, with the defence against each
+//! and the test that covers it.
 //!
 //! # The protocol
 //!
@@ -15,29 +15,31 @@
 //! **Terms and leaders** (Raft §5.1, §5.2). Time is divided into numbered *terms*. Each term has at
 //! most one *leader*, because a peer gives one vote in a term and a leader needs the votes of a
 //! majority. Every message carries its sender's term. A peer that sees a newer term has been out of
-//! touch, and moves to that term. A peer that hears of no leader for one to one and a half
-//! *election timeouts* campaigns. The exact time is random, so that peers rarely campaign together
-//! and split the vote. Three refinements keep elections from doing harm. Before a peer raises the
-//! term, it asks in a *pre-vote* whether it could win (dissertation §9.6), so a peer that could not
-//! win disturbs nobody. A follower that hears its leader is *in lease* (leader stickiness): for one
-//! election timeout it elects nobody else, and it ignores even the term of a peer that asks for a
-//! vote (§4.2.3). And a leader that hears no majority for an election timeout steps down (§6.2).
-//! See [`Group::tick`], [`Group::campaign`].
+//! touch, and moves to that term. A peer campaigns when it has not heard from a leader for one to
+//! one and a half *election timeouts*. The exact time is random, so that peers rarely campaign
+//! together and split the vote.
+//!
+//! Three refinements keep elections from disrupting a healthy group. Before a peer raises the term,
+//! it asks in a *pre-vote* whether it could win (dissertation §9.6), so a peer that could not win
+//! has no effect on the others. A follower that hears from its leader is *in lease* (leader
+//! stickiness): for one election timeout it votes for no other peer, and it ignores even the term
+//! of a vote request (§4.2.3). And a leader that does not hear from a majority for an election
+//! timeout steps down (§6.2). See [`Group::tick`], [`Group::campaign`].
 //!
 //! **Replication** (Raft §5.3). Only the leader appends. It sends its entries with the index and
-//! term of the entry before them, and a follower takes them only if it has that very entry. By
+//! term of the preceding entry, and a follower accepts them only if it has that entry. By
 //! induction, two logs with one entry in common are equal up to that entry (*log matching*). A
-//! follower that refuses an append replies with the index and term at which its log may still
-//! agree, so that each round trip skips a whole term. Once the logs agree somewhere, appends are
-//! sent in a pipeline, bounded in messages and bytes. A follower that needs entries which are gone
-//! gets a snapshot, while the others are served as before. See [`ProgressState`].
+//! follower that rejects an append replies with the index and term at which its log may still
+//! match, so that each round trip skips a whole term. Once a match is found, appends are pipelined,
+//! with limits on the messages and bytes in flight. A follower that needs compacted entries gets a
+//! snapshot, while replication to the others continues. See [`ProgressState`].
 //!
-//! **Commit** (Raft §5.4). An entry is *committed* when a majority holds it durably *and it is of
-//! the leader's own term*. Everything before it is committed with it. A voter elects no peer with a
-//! log behind its own, so every later leader has the entry (*leader completeness*). Figure 8 of the
-//! paper shows why the leader's own term is required: an older entry on a majority can still be
-//! replaced. Each leader begins its term with an empty entry, so that it need not wait for a client
-//! to commit older entries.
+//! **Commit** (Raft §5.4). An entry is *committed* when a majority holds it durably *and it is from
+//! the leader's own term*. All earlier entries are committed with it. A voter never votes for a
+//! peer whose log is behind its own, so every later leader has the entry (*leader completeness*).
+//! Figure 8 of the paper shows why the leader's own term is required: an older entry can still be
+//! replaced even if a majority holds it. Each leader begins its term with an empty entry, so that
+//! it can commit older entries without waiting for a client's proposal.
 //!
 //! **Members** (Raft §6). A change of one voter takes effect at once. Any other set of changes goes
 //! through a *joint* configuration, in which elections and commits need a majority of the old
@@ -45,21 +47,21 @@
 //! keep the log, but have no data. See [`Group::propose_change`]. A configuration takes effect when
 //! it is *applied*; the module `group::membership` has the rules that make that safe.
 //!
-//! **Reads** (dissertation §6.4). A read needs no entry. It waits for the commit index of a leader
-//! that a majority has confirmed *since* the read began ([`Group::read_index`]). A read needs no
-//! message while the leader holds a *lease*: a majority that has replied to messages sent at time T
-//! is in lease until one election timeout after T. The speeds of the clocks may differ by a stated
-//! bound ([`Group::lease_until`]).
+//! **Reads** (dissertation §6.4). A read needs no log entry. It waits for the commit index of a
+//! leader that a majority has confirmed *since* the read began ([`Group::read_index`]). A read
+//! needs no messages at all while the leader holds a *lease*: a majority that has replied to
+//! messages sent at time T elects no other leader until one election timeout after T. The lease
+//! allows for a configured bound on clock drift ([`Group::lease_until`]).
 //!
 //! **Quiescence.** An idle group sends nothing, if the driver's nodes exchange liveness heartbeats
 //! ([`Group::enable_quiescence`]). Its leader keeps its lease.
 //!
-//! **Durability.** A vote, an acknowledgement and a candidacy are promises, and are sent only when
-//! what they promise is on disk. Replication waits for no disk: a leader sends entries while it
-//! writes them. The leader counts itself among the peers that hold the entries only when its own
-//! write has ended. Many writes may be in flight.
+//! **Durability.** A vote, an acknowledgement and a vote request are promises, so they are sent
+//! only when the state that they promise is on disk. Replication does not wait for the leader's
+//! disk: a leader sends entries while it writes them. It counts itself among the peers that hold
+//! the entries only when its own write has completed. Many writes may be in flight.
 //!
-//! # What flows in, what flows out
+//! # Inputs and outputs
 //!
 //! A [`Group`] is one peer's part in that protocol. A *driver* feeds it messages ([`Group::step`]),
 //! the time ([`Group::tick`]), proposals, reads, and reports that something was written
@@ -143,23 +145,25 @@
 //!
 //! # What it leaves to the driver
 //!
-//! The driver owns the bytes of snapshots, the meaning of commands, and retries of proposals and
-//! reads. It provides the clock, which must not go back. For leases, the clock's speed must keep to
-//! [`Config::max_clock_drift`]; a clock that stops while a machine sleeps does not. The driver
-//! replies for peers that were removed and are gone, as long as others may count on their votes.
-//! And it needs a disk that keeps what it has synced. A peer on a disk that does not is detected
-//! where that is possible ([`StepError::LostEntries`]). But no protocol of this kind survives
-//! amnesia: such a peer must be replaced under a new [`PeerId`], which is why ids are never used
-//! twice.
+//! The driver is responsible for the contents of snapshots, the meaning of commands, and retries of
+//! proposals and reads. It provides the clock, which must never go back. For leases, the clock's
+//! speed must stay within [`Config::max_clock_drift`], which rules out a clock that stops while the
+//! machine sleeps. The driver also replies on behalf of peers that were removed and destroyed, for
+//! as long as others may count on their votes.
+//!
+//! The driver's disk must keep what it has synced. Lost data is detected where that is possible
+//! ([`StepError::LostEntries`]), but no protocol of this kind tolerates a peer that forgets its
+//! durable state. Such a peer must be replaced under a new [`PeerId`], which is why ids are never
+//! reused.
 //!
 //! # The modules
 //!
-//! `group` is the state machine, with a file for each part of the protocol. `log` is the log as the
-//! core sees it. `progress` holds what a leader knows of one follower. `configuration` and `quorum`
-//! hold the members and the majorities that decide. `liveness` tells quiescent groups which nodes
-//! are alive. `read` has the queues of ReadIndex, and `codec` the byte forms. [`mix`] scatters
-//! integers, and `prefetch` overlaps the cache misses of many groups. `bug!` marks a deliberate bug,
-//! which only tests can plant: see `esker_mutants`.
+//! `group` is the state machine, with a file for each part of the protocol. `log` is the core's
+//! view of the log. `progress` holds what a leader knows about one follower. `configuration` and
+//! `quorum` define the members and their majorities. `liveness` tells quiescent groups which nodes
+//! are alive. `read` has the ReadIndex queues, and `codec` has the binary encodings. [`mix`] hashes
+//! integers, and `prefetch` overlaps the cache misses of many groups. `bug!` marks a deliberate
+//! bug, which only tests can plant: see `esker_mutants`.
 
 mod codec;
 mod config;

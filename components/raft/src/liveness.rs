@@ -1,9 +1,10 @@
 //! Store liveness: heartbeats between nodes, on behalf of all their groups at once.
 //!
-//! The leader of a quiescent group sends nothing, and its followers expect nothing. Each pair of
-//! nodes exchanges one liveness heartbeat instead. [`SupportTracker`] takes those heartbeats and
-//! their replies, and yields the *support* that this node has granted and received. A support epoch
-//! is never used twice, and withdrawn support never returns. See `docs/design/quiescence.md`.
+//! The leader of a quiescent group sends nothing, and its followers expect nothing. Instead, each
+//! pair of nodes exchanges a single liveness heartbeat for all their groups. [`SupportTracker`]
+//! processes those heartbeats and their replies, and tracks the *support* that this node has
+//! granted and received. A support epoch is never reused, and withdrawn support is never restored.
+//! See `docs/design/quiescence.md`.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -14,17 +15,17 @@ use esker_mutants::bug;
 
 use crate::types::Time;
 
-/// How long a silent node is still sent heartbeats after a driver last asked about it. Its reply
-/// tells the groups that are led here that it is back.
+/// How long heartbeats are still sent to a silent node after the driver last asked about it. The
+/// node's reply tells the leaders on this node that it is back.
 const SILENT_NODE_RETENTION: Duration = Duration::from_secs(60 * 60);
 
-/// One node's support for another: for one election timeout after each liveness heartbeat, none of
-/// its peers that support a leader on the other node elects anybody else. The epoch stays the same
-/// until the support is withdrawn, and none is used twice.
+/// One node's support for another. It is a promise that, for one election timeout after each
+/// liveness heartbeat, none of its peers that support a leader on the other node will vote for
+/// another peer. The epoch stays the same until the support is withdrawn, and is never reused.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Support {
-    /// The other node: for a leader the one that grants the support, for a follower the one that
-    /// receives it.
+    /// The other node. For a leader it is the node that grants the support, and for a follower the
+    /// node that receives it.
     pub node: u64,
     /// The support epoch.
     pub epoch: u64,
@@ -35,9 +36,10 @@ crate::impl_prefetch!(Support);
 /// The status of support that this node granted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SupportStatus {
-    /// It holds. The last heartbeat came at this time, less than an election timeout ago.
+    /// The support is active. The last heartbeat arrived at this time, less than an election
+    /// timeout ago.
     Active(Time),
-    /// It holds no longer. The last heartbeat that counted came at this time.
+    /// The support was withdrawn. The last heartbeat that counted arrived at this time.
     Withdrawn(Time),
 }
 
@@ -53,12 +55,13 @@ pub trait Liveness: Debug + Send + Sync {
     /// The status of support that this node granted. If its last heartbeat is an election timeout
     /// old at `now`, this call withdraws it.
     fn support_status(&self, granted: Support, now: Time) -> SupportStatus;
-    /// The send time of the newest heartbeat that was acknowledged in this very epoch. `None` if
-    /// there is none, or if the newest reply has another epoch.
+    /// The send time of the newest heartbeat that was acknowledged in the epoch of `received`.
+    /// `None` if there is none, or if the newest reply has a different epoch.
     fn last_acked(&self, received: Support) -> Option<Time>;
 }
 
-/// As all groups of a node share it. Thin, because there may be many thousands of them.
+/// The [`Liveness`] that all groups on a node share. The extra box makes the pointer thin, which
+/// matters because each of many thousands of groups holds one.
 pub type SharedLiveness = Arc<Box<dyn Liveness>>;
 
 impl<T: Liveness> Liveness for Arc<T> {
@@ -79,8 +82,9 @@ impl<T: Liveness> Liveness for Arc<T> {
     }
 }
 
-/// The support that one node has granted to others, and received from them. A state machine like
-/// [`Group`](crate::Group): the driver carries the heartbeats, and polls for changes.
+/// Tracks the support that one node has granted to other nodes and received from them. Like
+/// [`Group`](crate::Group), it is a state machine without I/O: the driver carries the heartbeats
+/// and polls for changes.
 ///
 /// A node sends heartbeats to the nodes that want them, and each replies with its support epoch:
 ///
@@ -105,21 +109,23 @@ pub struct SupportTracker {
     start: u64,
     timeout: Duration,
     remotes: BTreeMap<u64, Remote>,
-    /// How many epochs have begun since the start.
+    /// The number of support epochs that this node has begun since it started.
     granted: u64,
 }
 
 #[derive(Debug, Default)]
 struct Remote {
-    /// This node's support for it.
+    /// This node's support for the remote node.
     granted: Option<Granted>,
-    /// When the last heartbeat came in an epoch that has ended.
+    /// The arrival time of the last heartbeat in an epoch that has ended.
     heard_until: Time,
-    /// Followers here wait for its heartbeats.
+    /// Whether followers on this node need heartbeats from the remote node and are not getting
+    /// them.
     is_missed: bool,
-    /// Its support for this node. `None` while it wants no heartbeats.
+    /// The remote node's support for this node. It is `None` while no heartbeats are sent to it.
     received: Option<Received>,
-    /// Support from or for it was withdrawn, or it is back, and the groups do not know.
+    /// Whether the groups have yet to be told that support from or for the remote node was
+    /// withdrawn, or that the node is back.
     has_changed: bool,
 }
 
@@ -132,18 +138,18 @@ struct Granted {
 
 #[derive(Debug)]
 struct Received {
-    /// `None` before the first reply.
+    /// The support epoch in the newest reply. It is `None` before the first reply.
     epoch: Option<u64>,
-    /// When the newest acknowledged heartbeat was sent, and when its reply came.
+    /// The send time of the newest acknowledged heartbeat. `acked_at` is when its reply arrived.
     sent: Time,
     acked_at: Time,
-    /// When a driver last asked whether it is silent.
+    /// The last time that the driver asked whether the node is silent.
     checked_at: Time,
     is_silent: bool,
 }
 
 impl Received {
-    /// Of a node that is to be sent heartbeats from now on.
+    /// The initial state for a node that is sent heartbeats from `now` on.
     fn new(now: Time) -> Received {
         Received {
             epoch: None,
@@ -158,32 +164,33 @@ impl Received {
 /// Changes in the liveness of other nodes, on which the driver acts.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct LivenessChanges {
-    /// Support from or for them was withdrawn, or they are back. Groups that are quiescent with
-    /// them need a tick.
+    /// The nodes that are back, or whose support in either direction was withdrawn. Quiescent
+    /// groups with a peer on one of them need a tick.
     pub changed: Vec<u64>,
-    /// They are to be asked for heartbeats.
+    /// The nodes that the driver should ask to send heartbeats.
     pub missed: Vec<u64>,
 }
 
 impl SupportTracker {
-    /// For a node that starts now. `start` is higher than for every earlier start of the node.
-    /// `timeout` is the election timeout of all groups.
+    /// Creates the tracker of a node that is starting. `start` numbers this start of the node, and
+    /// must be higher than at every earlier start. `timeout` is the election timeout of all groups.
     #[must_use]
     pub fn new(start: u64, timeout: Duration) -> Self {
         SupportTracker { start, timeout, remotes: BTreeMap::new(), granted: 0 }
     }
 
-    /// The number of this start, which this node's heartbeats name.
+    /// This node's start number, which its heartbeats carry.
     #[must_use]
     pub fn start(&self) -> u64 {
         self.start
     }
 
-    /// Handles a heartbeat from this start of another node. Returns the support epoch to reply
-    /// with; `None` if a later start was heard before. `now` must be read after the heartbeat
-    /// arrived.
+    /// Handles a heartbeat from `node`, which carries its start number `start`. Returns the support
+    /// epoch to reply with, or `None` if a later start of that node has already been heard from.
+    /// `now` must be read after the heartbeat arrived.
     pub fn on_heartbeat(&mut self, node: u64, start: u64, now: Time) -> Option<u64> {
-        /// Distinct epochs of one start: one a second for a century.
+        /// The number of distinct epochs per start. It is enough for one epoch a second for a
+        /// century.
         const EPOCHS_PER_START: u64 = 1 << 32;
         let remote = self.remotes.entry(node).or_default();
         if let Some(granted) = &mut remote.granted {
@@ -207,7 +214,8 @@ impl SupportTracker {
         Some(epoch)
     }
 
-    /// Handles the reply to the heartbeat that this start of this node sent at `sent`.
+    /// Handles the reply to a heartbeat that this node sent at `sent` with the start number
+    /// `start`.
     pub fn on_heartbeat_reply(&mut self, node: u64, start: u64, sent: Time, epoch: u64, now: Time) {
         let Some(remote) = self.remotes.get_mut(&node) else { return };
         if let Some(received) = &mut remote.received
@@ -222,7 +230,8 @@ impl SupportTracker {
         }
     }
 
-    /// Another node wants heartbeats: leaders here would quiesce with followers there.
+    /// Starts sending heartbeats to `node`. It has asked for them so that its followers can quiesce
+    /// with leaders on this node.
     pub fn add_recipient(&mut self, node: u64, now: Time) {
         self.remotes.entry(node).or_default().received.get_or_insert(Received::new(now));
     }
@@ -232,9 +241,9 @@ impl SupportTracker {
         self.remotes.iter().filter(|(_, remote)| remote.received.is_some()).map(|(node, _)| *node)
     }
 
-    /// Starts to monitor a node, and returns whether it was silent at the last call of
-    /// [`SupportTracker::take_changes`]. From now on it is sent heartbeats, although it has not
-    /// asked: it may have been lost before this node started.
+    /// Starts monitoring a node, and returns whether it was silent at the last call of
+    /// [`SupportTracker::take_changes`]. From now on it is sent heartbeats even though it has not
+    /// asked for them, because it may have failed before this node started.
     pub fn check_silence(&mut self, node: u64, now: Time) -> bool {
         let received = &mut self.remotes.entry(node).or_default().received;
         let received = received.get_or_insert(Received::new(now));
@@ -242,7 +251,8 @@ impl SupportTracker {
         received.is_silent
     }
 
-    /// Whether a node that is sent heartbeats already is silent. Nothing is known of any other.
+    /// Whether a node that is already being sent heartbeats is silent. Returns false for any other
+    /// node, because nothing is known about it.
     #[must_use]
     pub fn has_fallen_silent(&self, node: u64) -> bool {
         self.remotes
@@ -251,7 +261,8 @@ impl SupportTracker {
             .is_some_and(|received| received.is_silent)
     }
 
-    /// Takes the changes since the last call. To be called about as often as heartbeats are sent.
+    /// Takes the changes since the last call. The driver should call it about once per heartbeat
+    /// interval.
     pub fn take_changes(&mut self, now: Time) -> LivenessChanges {
         let mut changes = LivenessChanges::default();
         let timeout = self.timeout;
@@ -280,7 +291,8 @@ impl SupportTracker {
         changes
     }
 
-    /// When [`SupportTracker::take_changes`] will have some if no message comes until then.
+    /// The time at which [`SupportTracker::take_changes`] will next report a change, unless a
+    /// message arrives first.
     #[must_use]
     pub fn next_change(&self) -> Option<Time> {
         if self.remotes.values().any(|remote| remote.has_changed) {
@@ -298,7 +310,7 @@ impl SupportTracker {
         ends.flatten().min().map(|last| last + self.timeout)
     }
 
-    /// The epoch of this node's support for another, while it holds.
+    /// The epoch of this node's support for `node`, if that support is active.
     #[must_use]
     pub fn granted_epoch(&self, node: u64, now: Time) -> Option<u64> {
         let granted = self.remotes.get(&node)?.granted.as_ref()?;

@@ -7,10 +7,10 @@
 //!   gone    reader      with the driver    …        being written
 //! ```
 //!
-//! Guarantees: A committed entry is never replaced. An entry is emitted for application once, and
-//! only when it is committed and durable on this peer. A report that entries became durable never
-//! counts for entries that replaced them. Once a peer runs, only entries for a follower that lags,
-//! or for a state machine that does, are read back: the terms of all entries are known.
+//! The log guarantees that a committed entry is never replaced. An entry is emitted for application
+//! exactly once, and only when it is committed and durable on this peer. A report that entries
+//! became durable never counts for entries that have replaced them. After startup the terms of all
+//! entries are known, so entries are read back only for a follower or a state machine that lags.
 
 use std::collections::VecDeque;
 
@@ -20,27 +20,31 @@ use thiserror::Error;
 use crate::entries::{Cache, Entries};
 use crate::types::{Entry, LogIndex, Payload, Term};
 
-/// Bytes of committed entries in one [`crate::Ready`], at least one entry.
+/// The maximum size of the committed entries in one [`crate::Ready`]. A single larger entry is
+/// still emitted.
 pub const MAX_COMMITTED_BYTES: usize = 1 << 20;
 
-/// Bytes of committed entries that the driver has received and not yet reported as applied.
+/// The maximum size of the committed entries that the driver has received but not yet reported as
+/// applied.
 pub const MAX_APPLYING_BYTES: usize = 64 << 20;
 
-/// Entries that are durable and not applied stay in memory up to this many times
-/// [`crate::Config::max_entry_cache_bytes`]. Beyond that they are read back from the disk.
+/// Durable but unapplied entries stay cached up to this multiple of
+/// [`crate::Config::max_entry_cache_bytes`]. Beyond that they are evicted, and later read back from
+/// disk.
 pub const MAX_UNAPPLIED_CACHE_FACTOR: usize = 8;
 
-/// The driver's log, lent to the core for entries it no longer holds.
+/// Read access to the driver's log, which the core uses for entries that it no longer caches.
 pub trait LogReader {
-    /// The entries in `[low, high)`: at least one, and no more than fit in `max_bytes` beyond the
-    /// first.
+    /// Reads the entries in `[low, high)`. It stops at `max_bytes`, but always returns at least one
+    /// entry.
     ///
-    /// A driver that must not wait for its disk returns [`LogReadError::Pending`] and begins to
-    /// read. When the entries are there, it calls [`crate::Group::fetched`], and is asked for them
-    /// again if they are still needed.
+    /// A driver that must not block on its disk returns [`LogReadError::Pending`] and starts an
+    /// asynchronous read. When the read completes, it calls [`crate::Group::fetched`], and the
+    /// group asks for the entries again if it still needs them.
     ///
     /// # Errors
-    /// [`LogReadError::Compacted`] if `low` is gone, [`LogReadError::Failed`] if it cannot be read.
+    /// [`LogReadError::Compacted`] if `low` was compacted, and [`LogReadError::Failed`] if it
+    /// cannot be read.
     fn entries(
         &self,
         low: LogIndex,
@@ -48,8 +52,8 @@ pub trait LogReader {
         max_bytes: usize,
     ) -> Result<Vec<Entry>, LogReadError>;
 
-    /// The term of the entry at `index`; `None` if the log does not have that entry. Called only
-    /// while a [`crate::Group`] is made.
+    /// The term of the entry at `index`, or `None` if the log does not have that entry. It is
+    /// called only while a [`crate::Group`] is being created.
     ///
     /// # Errors
     /// [`LogReadError::Failed`].
@@ -62,27 +66,27 @@ pub enum LogReadError {
     /// The entry is before the beginning of the log.
     #[error("log entry {index} has been compacted")]
     Compacted {
-        /// The entry.
+        /// The index of the entry.
         index: LogIndex,
     },
     /// The entries are being read: see [`LogReader::entries`].
     #[error("log entry {index} is not in memory yet")]
     Pending {
-        /// The entry.
+        /// The index of the entry.
         index: LogIndex,
     },
-    /// The entry should be there. The driver must stop the store, because carrying on would lose
-    /// data.
+    /// The entry should exist but cannot be read. The driver must stop the store, because
+    /// continuing would lose data.
     #[error("log entry {index} cannot be read: {reason}")]
     Failed {
-        /// The entry.
+        /// The index of the entry.
         index: LogIndex,
         /// What went wrong.
         reason: String,
     },
 }
 
-/// What became durable when the write of one Ready finishes.
+/// A Ready's write in flight: the Ready's number, and the last index that becomes durable with it.
 #[derive(Clone, Copy, Debug)]
 struct Write {
     number: u64,
@@ -94,43 +98,46 @@ crate::impl_prefetch!(Write);
 #[derive(Debug)]
 pub(crate) struct Log<R> {
     reader: R,
-    /// The last index that the log no longer has, and its term.
+    /// The index and term of the last compacted entry.
     compacted: (LogIndex, Term),
     last: (LogIndex, Term),
-    /// Where a new term begins after `compacted`, in order. Terms never fall along a log, so these
-    /// and `compacted` say the term of every entry. There are as many as elections, and none in a
-    /// log of one term.
+    /// The first index of each term that begins after `compacted`, in order. Terms never decrease
+    /// along a log, so this list and `compacted` determine the term of every entry. It has one item
+    /// per election, and is empty if the log spans a single term.
     terms: Vec<(LogIndex, Term)>,
-    /// The newest entries; they end at `last` unless there are none.
+    /// The newest entries. Unless the cache is empty, it ends at `last`.
     cache: Cache,
     max_cache_bytes: usize,
-    /// The last index that was handed out to be written. Between `persisted` and `last`.
+    /// The last index that was handed to the driver for writing. It is between `persisted` and
+    /// `last`.
     submitted: LogIndex,
     /// The last index that is known to be durable. All later entries are in `cache`.
     persisted: LogIndex,
-    /// Nobody is sent the entries up to here from memory, as far as is known. Only a leader knows
-    /// of anybody.
+    /// The index up to which all live followers have the log, so that the cache need not keep those
+    /// entries for them. It is the maximum index unless this peer is the leader.
     replicated: LogIndex,
     /// Writes that have not been reported as finished. The newest ends at `submitted`.
     writes: VecDeque<Write>,
-    /// Never falls, and never passes `last`.
+    /// The commit index. It never decreases and never exceeds `last`.
     commit: LogIndex,
-    /// The last index that was handed out to be applied. At most `commit` and `persisted`.
+    /// The last index that was handed to the driver for applying. It exceeds neither `commit` nor
+    /// `persisted`.
     emitted: LogIndex,
-    /// Between `compacted` and `emitted`.
+    /// The last index that the driver has reported as applied. It is between `compacted` and
+    /// `emitted`.
     applied: LogIndex,
-    /// The ends and sizes of batches that were emitted and are not wholly applied.
+    /// The last index and the size of each batch that was emitted but is not fully applied.
     applying: VecDeque<(LogIndex, usize)>,
     applying_bytes: usize,
-    /// The driver reads the next entries to apply.
+    /// Whether the driver is reading the next committed entries from disk.
     awaits_committed: bool,
-    /// No change of members lies beyond this index, as far as this peer knows.
+    /// An upper bound on the index of the last membership change in the log.
     change_horizon: LogIndex,
 }
 
 crate::impl_prefetch!(Log<R>: terms, cache, writes, applying);
 
-/// Where a new term begins in a log, found by a search for each term.
+/// Finds the first index of each term in the log, with one binary search per term.
 fn term_starts(
     reader: &impl LogReader,
     compacted: (LogIndex, Term),
@@ -139,7 +146,7 @@ fn term_starts(
     let mut found = Vec::new();
     let (mut before, mut term) = compacted;
     while term < last.1 {
-        // `low` is of this term, `next` of a later one.
+        // The entry at `low` has at most `term`, and the entry at `next` has a later term.
         let (mut low, mut next) = (before, last);
         while low.next() < next.0 {
             let index = LogIndex(low.0 + (next.0.0 - low.0) / 2);
@@ -187,12 +194,12 @@ impl<R: LogReader> Log<R> {
             applying: VecDeque::new(),
             applying_bytes: 0,
             awaits_committed: false,
-            // The tail was not read, so assume that it ends with a change of members.
+            // The tail was not read, so assume that it ends with a membership change.
             change_horizon: last.0,
         })
     }
 
-    /// Checks what is stated beside the fields.
+    /// Checks the invariants that the fields' comments state.
     pub fn check_invariants(&self) {
         let Log { applied, emitted, commit, persisted, submitted, .. } = *self;
         let (compacted, (last, last_term)) = (self.compacted.0, self.last);
@@ -254,7 +261,7 @@ impl<R: LogReader> Log<R> {
         self.cache.first_index().unwrap_or(self.last.0.next())
     }
 
-    /// The term at `index`; `None` beyond either end.
+    /// The term of the entry at `index`, or `None` if the index is outside the log.
     #[inline]
     pub fn term(&self, index: LogIndex) -> Option<Term> {
         if index == self.last.0 {
@@ -295,9 +302,9 @@ impl<R: LogReader> Log<R> {
         }
     }
 
-    /// Puts into `found`, which is empty, the entries in `[low, high)`: at least one if there are
-    /// any, no more than fit in `max_bytes` beyond the first. Entries that were appended since the
-    /// last [`Log::seal`] are not among them.
+    /// Fills `found`, which must be empty, with the entries in `[low, high)`. It stops at
+    /// `max_bytes`, but includes the first entry regardless of its size. Entries that were appended
+    /// since the last [`Log::seal`] are not included.
     pub fn slice(
         &self,
         low: LogIndex,
@@ -336,7 +343,7 @@ impl<R: LogReader> Log<R> {
         Ok(Entries::from(read))
     }
 
-    /// Bytes of the entries in `(after, up_to]` that are in memory.
+    /// The total size of the cached entries in `(after, up_to]`.
     pub fn bytes_between(&self, after: LogIndex, up_to: LogIndex) -> usize {
         self.cache.bytes_between(after, up_to)
     }
@@ -354,8 +361,8 @@ impl<R: LogReader> Log<R> {
         self.cache.push(entry);
     }
 
-    /// Adds entries of another peer's log at the end; the last change of members
-    /// among them, if there is one, is at `change`.
+    /// Appends entries from the leader's log. `change` is the index of the last membership change
+    /// among them, if there is one.
     pub fn extend(&mut self, entries: Entries, change: Option<LogIndex>) {
         let (Some(first), Some(last)) = (entries.first(), entries.last()) else { return };
         assert!(
@@ -375,22 +382,23 @@ impl<R: LogReader> Log<R> {
         self.cache.extend(entries);
     }
 
-    /// The log ends here now.
+    /// Records the log's new last entry, and the start of a new term if it begins one.
     fn end_at(&mut self, index: LogIndex, term: Term) {
         if term != self.last.1 {
-            // Elections are rare, and there are many groups.
+            // Grow by exactly one item to save memory. Elections are rare, and there are many
+            // groups.
             self.terms.reserve_exact(1);
             self.terms.push((index, term));
         }
         self.last = (index, term);
     }
 
-    /// Makes one batch of the entries that were appended one by one.
+    /// Turns the individually appended entries into one shared batch.
     pub fn seal(&mut self) {
         self.cache.seal();
     }
 
-    /// Drops every entry from `from` on, because a leader has others there.
+    /// Truncates the log from `from` on, because those entries conflict with the leader's.
     pub fn truncate(&mut self, from: LogIndex) {
         assert!(
             from > self.commit,
@@ -409,8 +417,8 @@ impl<R: LogReader> Log<R> {
             return;
         }
         self.persisted = self.persisted.min(end);
-        // Writes in flight will end with the old entries on disk. Their end must not be taken for a
-        // proof that the new entries are there.
+        // The writes in flight contain the old entries. Their completion must not be taken as proof
+        // that the new entries are durable.
         for write in &mut self.writes {
             write.last = write.last.min(end);
         }
@@ -427,8 +435,7 @@ impl<R: LogReader> Log<R> {
         self.submitted < self.last.0
     }
 
-    /// Puts into `unwritten` the entries that no Ready has carried yet, which must
-    /// all be in memory.
+    /// Fills `unwritten` with the entries that no Ready has carried yet. They are always cached.
     pub fn take_unwritten(&mut self, unwritten: &mut Entries) {
         self.cache.slice(self.submitted.next(), self.last.0.next(), usize::MAX, unwritten);
         assert!(
@@ -468,12 +475,12 @@ impl<R: LogReader> Log<R> {
             && !self.awaits_committed
     }
 
-    /// The driver has read entries that it was asked for.
+    /// Notes that the driver has finished reading the requested entries.
     pub fn fetched(&mut self) {
         self.awaits_committed = false;
     }
 
-    /// Puts into `committed` the next committed entries to apply.
+    /// Fills `committed` with the next committed entries to apply.
     pub fn take_committed(&mut self, committed: &mut Entries) -> Result<(), LogReadError> {
         if !self.has_emittable() {
             return Ok(());
@@ -528,7 +535,7 @@ impl<R: LogReader> Log<R> {
         self.cache.drop_to(index);
     }
 
-    /// Replaces the whole log by a snapshot at this index.
+    /// Replaces the whole log with a snapshot at `index`.
     pub fn reset(&mut self, index: LogIndex, term: Term) {
         assert!(
             index >= self.commit,
@@ -551,7 +558,7 @@ impl<R: LogReader> Log<R> {
         self.writes.clear();
     }
 
-    /// Records that the live followers have all entries up to here.
+    /// Records that all live followers have the entries up to `index`.
     pub fn set_replicated(&mut self, index: LogIndex) {
         self.replicated = index;
         self.evict();
@@ -561,30 +568,31 @@ impl<R: LogReader> Log<R> {
     /// that lag behind the cache.
     fn evict(&mut self) {
         let done = self.persisted.min(self.applied);
-        // At once: memory that is used again soon is still in the processor's cache, and there may
-        // be thousands of groups.
+        // Evict fully replicated entries immediately. Memory that is reused soon is still in the
+        // CPU cache, and there may be thousands of groups.
         while self.cache.drop_first(done.min(self.replicated)) {}
         while self.cache.bytes() > self.max_cache_bytes && self.cache.drop_first(done) {}
-        // If applying is slow, entries are dropped that can be read back from the disk.
+        // If applying falls behind, also evict unapplied entries. They can be read back from disk.
         let durable = self.persisted.min(self.commit);
         let most = self.max_cache_bytes.saturating_mul(MAX_UNAPPLIED_CACHE_FACTOR);
         while self.cache.bytes() > most && self.cache.drop_first(durable) {}
     }
 
-    /// Bytes of the cache that can be read back from the disk.
+    /// The total size of the cached entries that are committed and durable, and so can be read back
+    /// from disk.
     pub fn evictable_bytes(&self) -> usize {
         let durable = self.persisted.min(self.commit);
         self.cache.bytes() - self.cache.bytes_between(durable, self.last.0)
     }
 
-    /// Drops the oldest of these, until there are no more than so many.
+    /// Evicts the oldest entries until at most `bytes` evictable bytes remain.
     pub fn trim(&mut self, bytes: usize) {
         let durable = self.persisted.min(self.commit);
         let most = bytes + self.cache.bytes_between(durable, self.last.0);
         while self.cache.bytes() > most && self.cache.drop_first(durable) {}
     }
 
-    /// Drops all entries from the cache, if all are durable. Returns whether they are.
+    /// Empties the cache if all entries are durable. Returns whether it did.
     pub fn clear_cache(&mut self) -> bool {
         let is_durable = self.persisted == self.last.0;
         if is_durable {

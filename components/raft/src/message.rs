@@ -1,7 +1,7 @@
 //! The messages between peers.
 //!
-//! Every message carries the sender's term, with one exception: a request for a
-//! pre-vote, and its grant, carry the term that the candidate *would* have.
+//! Every message carries the sender's term, with one exception: a pre-vote request and a granted
+//! pre-vote carry the term that the candidate *would* have.
 
 use bytes::Bytes;
 
@@ -18,7 +18,8 @@ pub struct Message {
     pub from: PeerId,
     /// The receiver.
     pub to: PeerId,
-    /// See the module's documentation.
+    /// The sender's term. A pre-vote request and a granted pre-vote carry the candidate's
+    /// prospective term instead.
     pub term: Term,
     /// The content.
     pub body: MessageBody,
@@ -26,26 +27,27 @@ pub struct Message {
 
 crate::impl_prefetch!(Message);
 
-/// When a leader sent something, by its own count and clock. Replies echo the stamp, so the leader
-/// needs no table from rounds to instants. No other peer interprets it.
+/// The leader's ReadIndex round and clock at the moment that it sent a message. Replies echo the
+/// stamp, so the leader needs no table of send times. No other peer interprets it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Stamp {
-    /// How many rounds of ReadIndex the leader had begun when it sent this.
+    /// The number of ReadIndex rounds that the leader had started.
     pub round: u64,
-    /// The leader's clock when it sent this. A lease is counted from here.
+    /// The send time on the leader's clock. A lease is counted from this time.
     pub sent: Time,
 }
 
-/// The last entry that a peer knows to be committed. A peer that has the entry at this index in
-/// this term may take it, and all before it, for committed. Candidates and voters exchange their
-/// commit points, because a leader may have died before its followers learned what it had
-/// committed. Without the exchange, the rest of a group could wait forever for the vote of a
-/// removed peer, if they hold its removal but do not know that it is committed.
+/// The last entry that a peer knows to be committed. Any peer whose log has an entry with this
+/// index and term may treat that entry and all earlier ones as committed.
+///
+/// Candidates and voters exchange their commit points, because a leader may have died before its
+/// followers learned what it had committed. Without the exchange, peers that hold the removal of a
+/// member but do not know that it is committed could wait forever for that member's vote.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct CommitPoint {
     /// The commit index.
     pub index: LogIndex,
-    /// The term of the entry there.
+    /// The term of the entry at `index`.
     pub term: Term,
 }
 
@@ -53,48 +55,48 @@ pub struct CommitPoint {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum MessageBody {
     /// Asks whether the receiver would vote for the sender. It is sent before the term is raised,
-    /// so that a peer that cannot win does not disturb the others (dissertation §9.6).
+    /// so that a peer that cannot win does not disrupt the others (dissertation §9.6).
     PreVote {
         /// The candidate's last index.
         last_index: LogIndex,
-        /// The term of the entry there.
+        /// The term of the candidate's last entry.
         last_term: Term,
-        /// What the candidate knows to be committed.
+        /// The candidate's commit point.
         commit: CommitPoint,
     },
     /// The reply to a request for a pre-vote.
     PreVoteReply {
         /// Whether the voter would vote for the candidate.
         granted: bool,
-        /// What the voter knows to be committed.
+        /// The voter's commit point.
         commit: CommitPoint,
     },
     /// Asks for the receiver's vote in this term (Raft §5.2).
     Vote {
         /// The candidate's last index.
         last_index: LogIndex,
-        /// The term of the entry there.
+        /// The term of the candidate's last entry.
         last_term: Term,
-        /// Whether the leader itself asked for this election ([`MessageBody::TimeoutNow`]). Then
-        /// being in that leader's lease is no reason to refuse.
+        /// Whether the leader itself requested this election with [`MessageBody::TimeoutNow`]. If
+        /// so, voters may grant their votes despite their promise to that leader.
         transfer: bool,
-        /// What the candidate knows to be committed.
+        /// The candidate's commit point.
         commit: CommitPoint,
     },
     /// The reply to a request for a vote.
     VoteReply {
-        /// Whether the vote was given, and is durable.
+        /// Whether the vote was granted. A granted vote is durable before it is sent.
         granted: bool,
-        /// What the voter knows to be committed.
+        /// The voter's commit point.
         commit: CommitPoint,
     },
     /// Entries that follow the one at `prev_index` (Raft §5.3).
     Append {
         /// The index before the first entry.
         prev_index: LogIndex,
-        /// The term of the entry there.
+        /// The term of the entry at `prev_index`.
         prev_term: Term,
-        /// The entries; may be empty.
+        /// The entries to append. There may be none.
         entries: Entries,
         /// The leader's commit index.
         commit: LogIndex,
@@ -103,56 +105,57 @@ pub enum MessageBody {
     },
     /// The reply to an append or a snapshot.
     AppendReply {
-        /// Accepted, or refused with a hint.
+        /// Whether the follower accepted the append, and if not, a hint for the next attempt.
         outcome: AppendOutcome,
         /// The append's stamp.
         stamp: Stamp,
     },
-    /// The leader's commit point, for a follower that has every entry and may now apply more. There
-    /// is no reply. The next append or heartbeat makes up for a lost one.
+    /// Announces the leader's commit point to a follower that has already been sent the entries. It
+    /// gets no reply. If it is lost, the next append or heartbeat carries the commit index.
     Commit {
-        /// It counts only if the follower has this very entry.
+        /// The commit point. The follower uses it only if its log has this entry.
         commit: CommitPoint,
     },
-    /// The sender still leads.
+    /// Tells a follower that the sender is still the leader.
     Heartbeat {
         /// The leader's commit index, but never beyond what the leader knows this follower to hold.
         commit: LogIndex,
         /// Echoed in the reply.
         stamp: Stamp,
     },
-    /// The sender still follows.
+    /// Confirms that the sender still follows the leader.
     HeartbeatReply {
         /// The heartbeat's stamp.
         stamp: Stamp,
     },
-    /// The sender still leads, and will quiesce if the receiver does: see
-    /// `docs/design/quiescence.md`. Only for a follower that has the leader's whole log.
+    /// A heartbeat that also asks the receiver to quiesce. It is sent only to a follower that has
+    /// the leader's whole log. See `docs/design/quiescence.md`.
     Quiesce {
-        /// The end of the log, which is committed.
+        /// The last index of the leader's log, which is committed.
         last: LogIndex,
-        /// The term of the entry there.
+        /// The term of the entry at `last`.
         last_term: Term,
         /// The leader's node.
         node: u64,
         /// Echoed in the reply.
         stamp: Stamp,
     },
-    /// The sender still follows, and is quiescent from now on. One that does not quiesce replies as
-    /// to a heartbeat.
+    /// Confirms that the sender still follows the leader and is now quiescent. A follower that does
+    /// not quiesce sends an ordinary heartbeat reply instead.
     QuiesceReply {
         /// The follower's node.
         node: u64,
-        /// The epoch of this node's support for the leader's node.
+        /// The epoch of the follower's node's support for the leader's node.
         epoch: u64,
         /// The request's stamp.
         stamp: Stamp,
     },
-    /// The state at an index, for a follower that needs entries which the leader no longer has
-    /// (Raft §7). The driver carries the data. This message is stepped into the receiver once all
-    /// of the data is there.
+    /// A snapshot for a follower that needs entries which the leader has compacted (Raft §7). The
+    /// driver transfers the data itself, and passes this message to the receiver once all of the
+    /// data has arrived.
     InstallSnapshot {
-        /// The point in the log that the snapshot stands for. Boxed, because it is large and rare.
+        /// The log position and configuration of the snapshot. It is boxed because it is large and
+        /// rare.
         meta: Box<SnapshotMeta>,
         /// The driver's own description of the data.
         data: Bytes,
@@ -162,7 +165,7 @@ pub enum MessageBody {
     TimeoutNow,
     /// A follower asks for the index that it must have applied before it may read.
     ReadIndex {
-        /// Names the follower's batch of waiting reads.
+        /// The number that identifies the follower's batch of waiting reads.
         batch: u64,
     },
     /// The reply to [`MessageBody::ReadIndex`].
@@ -172,15 +175,15 @@ pub enum MessageBody {
         /// Reads are linearizable at and beyond this applied index.
         index: LogIndex,
     },
-    /// A follower passes a request for another leader on to the leader.
+    /// A leadership transfer request that a follower forwards to the leader.
     TransferRequest {
-        /// The peer that is to lead.
+        /// The peer that should become the leader.
         target: PeerId,
     },
 }
 
 impl MessageBody {
-    /// The commit point that a candidate or voter sends with it.
+    /// The commit point in the message, if it is a request or a reply in an election.
     pub(crate) fn commit_point(&self) -> Option<CommitPoint> {
         match self {
             MessageBody::PreVote { commit, .. }
@@ -191,7 +194,7 @@ impl MessageBody {
         }
     }
 
-    /// Whether it is a reply to something that was sent in its term.
+    /// Whether this is a reply to a message that was sent in the same term.
     #[must_use]
     pub fn is_reply(&self) -> bool {
         matches!(
@@ -217,9 +220,9 @@ impl Message {
         }
     }
 
-    /// The first number in it that no honest peer could have counted up to while this peer was at
-    /// `known`, its term and the end of its log. After this check, adding one to a number cannot
-    /// overflow.
+    /// Returns the name and value of the first number in the message that is implausibly far ahead
+    /// of `known`, which is this peer's term and last index. No correct peer sends such a number.
+    /// After this check, adding one to a number cannot overflow.
     #[inline]
     pub(crate) fn out_of_range(&self, known: (Term, LogIndex)) -> Option<(&'static str, u64)> {
         let Message { term, body, .. } = self;
@@ -254,9 +257,8 @@ impl Message {
         };
         let terms = [*term, entry_term, also.1].into_iter().max().unwrap_or_default();
         let indexes = index.max(also.0);
-        // The limits also bound the number that this peer would go on counting from. A peer that
-        // was led to the highest of all numbers could not count on, and no reply to it would be
-        // possible.
+        // The limits also bound the numbers that this peer would adopt. A peer that adopted the
+        // maximum value could never increment it, so no reply to it would be possible.
         let highest_term = Term(known.0.0.saturating_add(MAX_TERM_JUMP)).min(Term::MAX);
         if terms > highest_term {
             return Some(("term", terms.0));
@@ -269,18 +271,19 @@ impl Message {
 /// Whether an append was accepted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum AppendOutcome {
-    /// The follower's log equals the leader's up to here, durably.
+    /// The follower's log matches the leader's up to `match_index`, and is durable that far.
     Accepted {
-        /// The last index known to be equal.
+        /// The last index that is known to match.
         match_index: LogIndex,
     },
-    /// There is another entry, or none, at `prev_index`.
+    /// The follower has a different entry at `prev_index`, or none.
     Rejected {
-        /// The append's `prev_index`, to distinguish old refusals from new.
+        /// The append's `prev_index`. It lets the leader recognize a stale rejection.
         prev_index: LogIndex,
         /// The last index at which the logs may still agree.
         hint_index: LogIndex,
-        /// The follower's term there. It lets the leader skip a whole term per round trip.
+        /// The term of the follower's entry at `hint_index`. It lets the leader skip a whole term
+        /// per round trip.
         hint_term: Term,
     },
 }

@@ -1,8 +1,8 @@
 //! Integer mixing: fixed functions that turn sequential numbers into scattered ones.
 //!
-//! Each maps 64 bits to 64 bits without collisions, and gives the same result in every build. Peers
-//! of different releases compare some of the results, so they must never change. None resists an
-//! adversary.
+//! Each function is a bijection on 64 bits, and gives the same result in every build. Peers of
+//! different releases compare some of the results, so the functions must never change. None of them
+//! is secure against an adversary.
 
 /// 2⁶⁴ divided by the golden ratio, made odd.
 pub(crate) const GOLDEN_GAMMA: u64 = 0x9e37_79b9_7f4a_7c15;

@@ -4,47 +4,47 @@ use std::fmt;
 
 use crate::types::PeerId;
 
-/// A sorted set of peers, in one allocation of exactly its size, or in none if it is empty. Memory
-/// matters: a group holds several sets, and a node many thousands of groups. A set changes only
-/// when members do, and is read all the time.
+/// A sorted set of peers in an allocation of exactly its size. An empty set allocates nothing.
+/// Memory matters because a group holds several sets and a node holds many thousands of groups. A
+/// set is read constantly, but changes only with the membership.
 #[derive(Clone, PartialEq, Eq, Hash, Default)]
 pub struct PeerSet(Box<[PeerId]>);
 
 crate::impl_prefetch!(PeerSet: 0);
 
 impl PeerSet {
-    /// Whether the peer is one of them.
+    /// Whether the set contains `peer`.
     #[must_use]
     #[inline]
     pub fn contains(&self, peer: &PeerId) -> bool {
-        // For a few peers this is faster than a binary search.
+        // For a few peers a linear scan is faster than a binary search.
         self.0.contains(peer)
     }
 
-    /// The peers in rising order.
+    /// The peers in ascending order.
     #[must_use]
     pub fn as_slice(&self) -> &[PeerId] {
         &self.0
     }
 
-    /// The peers in rising order.
+    /// Iterates over the peers in ascending order.
     pub fn iter(&self) -> std::slice::Iter<'_, PeerId> {
         self.0.iter()
     }
 
-    /// How many there are.
+    /// The number of peers.
     #[must_use]
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// Whether there are none.
+    /// Whether the set is empty.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Adds a peer. Returns whether it was not there.
+    /// Adds a peer. Returns whether it was newly added.
     pub fn insert(&mut self, peer: PeerId) -> bool {
         let Err(at) = self.0.binary_search(&peer) else { return false };
         let mut peers = std::mem::take(&mut self.0).into_vec();
@@ -54,7 +54,7 @@ impl PeerSet {
         true
     }
 
-    /// Takes a peer out. Returns whether it was there.
+    /// Removes a peer. Returns whether it was in the set.
     pub fn remove(&mut self, peer: &PeerId) -> bool {
         let there = self.contains(peer);
         self.retain(|other| other != peer);

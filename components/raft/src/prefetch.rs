@@ -1,11 +1,13 @@
 //! Software prefetching for a batch of groups.
 //!
-//! With thousands of groups, each is out of the processor's caches when its next input comes. Its state
-//! lies in some twenty allocations, and reading them on demand waits for one after the other. So a driver
-//! first walks the pointers of a whole batch, one depth at a time, and the misses of each depth overlap.
+//! With thousands of groups, a group's state has left the CPU caches by the time its next input
+//! arrives. That state is spread over about twenty allocations, and reading them on demand incurs
+//! one cache miss after another. So a driver first walks the pointers of a whole batch of groups,
+//! one depth at a time, which lets the misses at each depth overlap.
 //!
-//! A prefetch is only a hint. It changes nothing, and a type that names too few fields is only slower.
-//! Only x86-64 gets the instruction. This module is for Esker's own crates, and may change.
+//! A prefetch is only a hint. It has no visible effect, and a type that lists too few fields is
+//! merely slower. The instruction is issued only on x86-64. This module is for Esker's own crates,
+//! and may change.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -13,28 +15,29 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 const CACHE_LINE_BYTES: usize = 64;
-/// Of a larger allocation, only the beginning is prefetched.
+/// The maximum number of bytes that are prefetched from the start of one allocation.
 const MAX_BYTES: usize = 2 << 10;
-/// The elements of a slice whose own pointers are followed.
+/// The maximum number of a slice's elements whose own pointers are followed.
 const MAX_ELEMENTS: usize = 5;
 /// The longest chain of pointers that is followed.
 const MAX_DEPTH: usize = 5;
 
 /// A value that owns or borrows memory elsewhere. Structs implement it with `impl_prefetch!`.
 pub trait Prefetch {
-    /// Prefetches the memory that is `depth + 1` pointers away. It reads what lies before that.
+    /// Prefetches the memory that is `depth + 1` pointers away. It reads the memory along the way
+    /// to get there.
     fn prefetch(&self, depth: usize);
 }
 
-/// Prefetches what the items point to, within the bounds above.
+/// Prefetches the memory that the items point to, one depth at a time, within this module's limits.
 pub fn prefetch_all<T: Prefetch>(items: &[T]) {
     for depth in 0..MAX_DEPTH {
         items.iter().for_each(|item| item.prefetch(depth));
     }
 }
 
-/// Implements `Prefetch` for a struct by the fields that a write reads through. Without fields, the
-/// type has no pointers to follow.
+/// Implements `Prefetch` for a struct. List the fields whose pointers are followed when a write is
+/// processed. With no fields listed, the type has no pointers to follow.
 #[macro_export]
 #[doc(hidden)]
 macro_rules! impl_prefetch {
@@ -110,7 +113,7 @@ impl<T: Prefetch> Prefetch for Vec<T> {
     }
 }
 
-/// A queue is used at its two ends.
+/// Prefetches only the two ends of the queue, where it is accessed.
 impl<T: Prefetch> Prefetch for VecDeque<T> {
     #[inline(always)]
     fn prefetch(&self, depth: usize) {

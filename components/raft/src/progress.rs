@@ -1,9 +1,10 @@
-//! Replication progress: a leader's record of one peer's log, and flow control. Replies flow in,
-//! and the record says what may be sent next. The match index never falls.
+//! Replication progress and flow control. A leader keeps a record of each peer's log, updates it
+//! from the peer's replies, and consults it to decide what to send next. The match index never
+//! decreases.
 //!
-//! A peer is *probed* with one append at a time until its log is found to agree somewhere. Then
-//! appends are *replicated* in a pipeline, without waiting for replies, up to a number of messages
-//! and bytes. A peer that needs entries which are gone waits for a *snapshot*.
+//! A peer is *probed* with one append at a time until the leader finds where their logs match. Then
+//! entries are *replicated* in a pipeline, without waiting for replies, up to a limit on messages
+//! and bytes. A peer that needs compacted entries waits for a *snapshot*.
 
 use std::collections::VecDeque;
 
@@ -12,31 +13,33 @@ use esker_mutants::bug;
 use crate::message::Stamp;
 use crate::types::{LogIndex, Time};
 
-/// A leader's view of one peer, for drivers and operators.
+/// A leader's view of one peer's replication, for the driver and for diagnostics.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Progress {
     /// The end of the prefix that is durable at the peer and equal to the leader's log.
     pub match_index: LogIndex,
     /// The next index to send.
     pub next_index: LogIndex,
-    /// How the peer is being served.
+    /// The replication mode of the peer.
     pub state: ProgressState,
-    /// When the leader last heard from the peer in this term, or the term's beginning.
+    /// The last time that the leader heard from the peer in this term, or else the start of the
+    /// term.
     pub last_ack: Time,
-    /// When the latest message was sent that the peer has replied to. Zero if it has replied to none.
+    /// The send time of the latest message that the peer has replied to. It is zero if the peer has
+    /// not replied yet.
     pub acked_sent: Time,
     /// Whether `last_ack` is less than an election timeout ago.
     pub recently_active: bool,
 }
 
-/// How a peer is being served.
+/// The replication mode of a peer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ProgressState {
-    /// One append at a time, to find where the logs agree.
+    /// The leader sends one append at a time, to find where the logs match.
     Probe,
-    /// Appends in a pipeline.
+    /// The leader pipelines appends without waiting for replies.
     Replicate,
-    /// Waiting for a snapshot.
+    /// The peer is waiting for a snapshot.
     Snapshot,
 }
 
@@ -56,38 +59,40 @@ struct Inflight {
 
 crate::impl_prefetch!(Inflight: messages);
 
-/// How much a peer may have in flight.
+/// The limits on the appends in flight to one peer.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct FlowLimits {
     pub messages: usize,
     pub bytes: usize,
 }
 
-/// The leader's record of one peer, itself included.
+/// The leader's record of one peer's progress. The leader also has one for itself.
 #[derive(Clone, Debug)]
 pub(crate) struct Tracker {
-    /// The peer durably holds the leader's log up to here. Never falls, and is below `next_index`.
+    /// The index up to which the peer durably holds the leader's log. It never decreases, and is
+    /// below `next_index`.
     match_index: LogIndex,
     /// The next entry to send. At most one past the end of the leader's log.
     next_index: LogIndex,
     state: State,
-    /// The appends in the pipeline, which end between `match_index` and `next_index`. It means
-    /// nothing in other states than `Replicate`. Boxed, because most peers are idle.
+    /// The appends in the pipeline, which end between `match_index` and `next_index`. The field is
+    /// meaningful only in the `Replicate` state. It is boxed because most peers are idle.
     inflight: Option<Box<Inflight>>,
     /// The highest commit index that was sent to the peer in the pipeline.
     commit_sent: LogIndex,
-    /// When the peer was last heard from. Not before `acked_sent`.
+    /// The last time that the peer was heard from. It is never earlier than `acked_sent`.
     last_ack: Time,
-    /// When `match_index` last rose.
+    /// The last time that `match_index` advanced.
     matched_at: Time,
     /// The send time of the latest message that the peer replied to, which leases count from. Zero
     /// if it replied to none.
     acked_sent: Time,
-    /// The round of that message, which ReadIndex counts.
+    /// The ReadIndex round of the latest message that the peer replied to. It confirms the reads of
+    /// that round.
     acked_round: u64,
-    /// An append without entries is due. The reply would reveal that earlier appends were lost.
+    /// Whether an empty append is due. Its reply reveals whether earlier appends were lost.
     ping: bool,
-    /// The peer gets no entries for now: see
+    /// Whether replication to the peer is paused. See
     /// [`Group::pause_replication`](crate::Group::pause_replication).
     paused: bool,
 }
@@ -111,7 +116,8 @@ impl Tracker {
         }
     }
 
-    /// Checks what is stated beside the fields, for a leader with this last and commit index.
+    /// Checks the invariants that the fields' comments state, given the leader's last index and
+    /// commit index.
     pub fn check_invariants(&self, last: LogIndex, commit: LogIndex, limits: FlowLimits) {
         let Tracker { match_index, next_index, .. } = *self;
         assert!(match_index < next_index, "match {match_index} is below next {next_index}");
@@ -140,7 +146,8 @@ impl Tracker {
         self.last_ack
     }
 
-    /// The peer is known to have been silent since then, unless it has replied in this term.
+    /// Records that the peer has been silent since `since`, unless it has already replied in this
+    /// term.
     pub fn mark_silent_since(&mut self, since: Time) {
         if self.acked_sent == Time(0) && self.match_index == LogIndex(0) {
             self.last_ack = self.last_ack.min(since);
@@ -163,13 +170,14 @@ impl Tracker {
         }
     }
 
-    /// The peer replied to a message with this stamp. A reply to no particular message has the
-    /// default stamp, which proves nothing about its age.
+    /// Records a reply to a message with this stamp. A reply that echoes no particular message has
+    /// the default stamp, which proves nothing about its age.
     #[inline]
     pub fn on_reply(&mut self, now: Time, round: u64, stamp: Stamp) {
         self.last_ack = self.last_ack.max(now);
         if stamp != Stamp::default() {
-            // An echoed stamp cannot be later than now, nor name a later round.
+            // Clamp the echoed stamp, which cannot validly be later than now or name a future
+            // round.
             self.acked_sent = self.acked_sent.max(stamp.sent.min(now));
             self.acked_round = self.acked_round.max(stamp.round.min(round));
         } else if bug!(RenewLeaseOnUnstampedAck) {
@@ -178,14 +186,15 @@ impl Tracker {
         }
     }
 
-    /// The peer supports its quiescent leader, and its node has acknowledged a liveness heartbeat
-    /// that was sent at this time.
+    /// Records that the node of a peer that supports this quiescent leader has acknowledged a
+    /// liveness heartbeat sent at `sent`.
     pub fn on_liveness_ack(&mut self, sent: Time) {
         self.last_ack = self.last_ack.max(sent);
         self.acked_sent = self.acked_sent.max(sent);
     }
 
-    /// Records the state of the leader's own disk, which counts like any other.
+    /// Records how much of the leader's own log is durable. It counts towards the quorum like any
+    /// other log.
     pub fn update_own_log(&mut self, persisted: LogIndex, last: LogIndex) {
         self.match_index = self.match_index.max(persisted);
         self.next_index = last.next();
@@ -206,7 +215,8 @@ impl Tracker {
         })
     }
 
-    /// Entries up to `last` (or none, if it is `None`) were put into a message.
+    /// Records that an append with the entries up to `last` was sent. `last` is `None` for an empty
+    /// append.
     #[inline]
     pub fn sent(&mut self, last: Option<LogIndex>, bytes: usize, commit: LogIndex) {
         match &mut self.state {
@@ -219,8 +229,8 @@ impl Tracker {
                     inflight.bytes += bytes;
                     self.next_index = last.next();
                 }
-                // Only in the pipeline: a probe may be refused, and then its commit index does not
-                // count.
+                // Record the commit index only in the pipeline. A probe may be rejected, and then
+                // its commit index has no effect.
                 self.record_commit_sent(commit.min(self.next_index.prev()));
             }
             State::Snapshot { .. } => panic!("no append is sent to a peer that awaits a snapshot"),
@@ -241,7 +251,7 @@ impl Tracker {
             && commit < self.next_index
     }
 
-    /// The peer's log agrees up to `index`. Returns whether that is further than known before.
+    /// Records that the peer's log matches up to `index`. Returns whether the match index advanced.
     #[inline]
     pub fn accepted(&mut self, now: Time, index: LogIndex, first_index: LogIndex) -> bool {
         let advanced = index > self.match_index;
@@ -261,7 +271,8 @@ impl Tracker {
                 }
             }
             State::Snapshot { .. } => {
-                // However the peer got its entries, the log continues what it has now.
+                // If the leader's log still reaches back to the peer's match index, replication can
+                // resume, no matter how the peer got its entries.
                 if self.match_index.next() >= first_index {
                     self.next_index = self.match_index.next();
                     self.become_replicate();
@@ -276,16 +287,16 @@ impl Tracker {
         self.inflight = None;
     }
 
-    /// If the refusal of an append after `prev` proves that the peer has lost entries that it
-    /// acknowledged, returns the last index that it acknowledged. A refusal proves that only if the
-    /// append was sent after the acknowledgement had come.
+    /// Returns the peer's match index if its rejection of an append after `prev` proves that it has
+    /// lost acknowledged entries. That is proved only if the append was sent after the
+    /// acknowledgement had arrived.
     pub fn lost_entries(&self, prev: LogIndex, stamp: Stamp) -> Option<LogIndex> {
         let lost = prev <= self.match_index && stamp.sent > self.matched_at;
         lost.then_some(self.match_index)
     }
 
-    /// The peer refused an append after `prev`; the logs may agree at `hint`. Returns `false` if
-    /// the refusal is an old one.
+    /// Records that the peer rejected an append after `prev`, and that the logs may match at
+    /// `hint`. Returns `false` if the rejection is stale.
     pub fn rejected(&mut self, prev: LogIndex, hint: LogIndex) -> bool {
         match &mut self.state {
             State::Replicate if prev <= self.match_index => return false,
@@ -299,7 +310,8 @@ impl Tracker {
         true
     }
 
-    /// The peer replied to a heartbeat, so a reply that the leader still waits for may be lost.
+    /// Handles a heartbeat reply. The peer is reachable, so a reply that the leader still awaits
+    /// may have been lost, and sending resumes.
     pub fn on_heartbeat_reply(
         &mut self,
         first_index: LogIndex,
@@ -321,7 +333,7 @@ impl Tracker {
         }
     }
 
-    /// Whether an append without entries is due, once.
+    /// Returns whether an empty append is due, and clears the flag.
     pub fn take_ping(&mut self) -> bool {
         std::mem::take(&mut self.ping) && matches!(self.state, State::Replicate)
     }
@@ -334,7 +346,7 @@ impl Tracker {
         self.paused = paused;
     }
 
-    /// An append was lost or the peer went away, so the pipeline stops.
+    /// Falls back to probing, because an append was lost or the peer is unreachable.
     pub fn on_unreachable(&mut self) {
         if matches!(self.state, State::Replicate) {
             self.next_index = self.match_index.next();
@@ -346,15 +358,16 @@ impl Tracker {
         self.state = State::Snapshot { delivered: false };
     }
 
-    /// The snapshot arrived. The peer will reply to its installation as to an append.
+    /// Records that the snapshot arrived. Once the peer has installed it, the peer acknowledges it
+    /// like an append.
     pub fn snapshot_delivered(&mut self) {
         if let State::Snapshot { delivered } = &mut self.state {
             *delivered = true;
         }
     }
 
-    /// The snapshot was lost. The next reply to a heartbeat starts another attempt, so a peer that
-    /// cannot take a snapshot costs at most one per heartbeat.
+    /// Records that the snapshot was lost. The next heartbeat reply starts another attempt, so a
+    /// peer that cannot accept a snapshot costs at most one attempt per heartbeat.
     pub fn snapshot_failed(&mut self) {
         if matches!(self.state, State::Snapshot { .. }) {
             self.next_index = self.match_index.next();

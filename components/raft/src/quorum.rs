@@ -7,7 +7,7 @@ use crate::configuration::Configuration;
 use crate::peer_set::PeerSet;
 use crate::types::PeerId;
 
-/// Voters whose values are sorted on the stack; larger sets use the heap.
+/// The maximum number of voters whose values are sorted on the stack. Larger sets use the heap.
 const MAX_VOTERS_ON_STACK: usize = 9;
 
 /// The outcome of counting votes.
@@ -17,15 +17,15 @@ pub enum Tally {
     Won,
     /// Some majority that is needed can no longer be reached.
     Lost,
-    /// It depends on the voters that have not replied.
+    /// The outcome depends on voters that have not replied yet.
     Open,
 }
 
-/// The highest value that a majority of the voters has reached: in a joint
-/// configuration a majority of the old and one of the new.
+/// The highest value that a majority of the voters has reached. In a joint configuration, a
+/// majority of the old voters and a majority of the new voters must both have reached it.
 ///
 /// # Panics
-/// If there are no voters: a group without voters decides nothing, so the caller is wrong.
+/// If there are no voters. Such a group cannot decide anything, so the call is a bug.
 pub fn reached<T: Ord + Copy + Default>(
     configuration: &Configuration,
     value: impl Fn(PeerId) -> T,

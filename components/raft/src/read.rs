@@ -1,11 +1,10 @@
-//! ReadIndex: reads that are linearizable without a clock and without an entry
-//! (dissertation §6.4).
+//! ReadIndex: linearizable reads that need neither a clock nor a log entry (dissertation §6.4).
 //!
-//! A leader notes its commit index and asks every follower once whether it still follows. When a
-//! quorum has confirmed that, the index is as fresh as the read. All reads that wait share a round.
-//! A read that comes while a round is in flight waits for the next round, because replies of the
-//! current round may be older than the read. Followers pass their reads on to the leader, also in
-//! batches.
+//! A leader records its commit index and sends a round of heartbeats to confirm that it is still
+//! the leader. Once a quorum has replied, that index covers every write that completed before the
+//! read began. All waiting reads share one round. A read that arrives while a round is in flight
+//! waits for the next round, because the replies to the current round may predate the read.
+//! Followers forward their reads to the leader, also in batches.
 
 use std::collections::VecDeque;
 use std::ops::RangeInclusive;
@@ -14,13 +13,13 @@ use thiserror::Error;
 
 use crate::types::{LogIndex, PeerId, Time};
 
-/// Reads that may wait for one group.
+/// The maximum number of pending reads in one group.
 pub const MAX_PENDING_READS: usize = 1 << 16;
 
-/// Rounds that may be in flight at once.
+/// The maximum number of rounds in flight.
 pub const MAX_READ_ROUNDS: usize = 8;
 
-/// Why a read was refused at once.
+/// Why a read was rejected immediately.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
 pub enum ReadError {
     /// There is no leader to ask.
@@ -46,7 +45,7 @@ pub enum ReadError {
 /// The origin of a read that waits for an index.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Reader {
-    /// The driver, under its own id.
+    /// A read of the local driver, with the driver's id for it.
     Local(u64),
     /// A batch of a follower's reads.
     Forwarded { peer: PeerId, batch: u64 },
@@ -59,22 +58,22 @@ struct Round {
     readers: Vec<Reader>,
 }
 
-/// The leader's side. Boxed, because most groups have no reads that wait.
+/// The leader's pending reads. They are boxed because most groups have none.
 #[derive(Debug, Default)]
 pub(crate) struct ReadRounds(Option<Box<Rounds>>);
 
 #[derive(Debug, Default)]
 struct Rounds {
     waiting: Vec<Reader>,
-    /// In the order of their numbers, along which the read indexes never fall.
+    /// The rounds in flight, ordered by number. Their read indexes never decrease.
     in_flight: VecDeque<Round>,
-    /// The reads in `waiting` and `in_flight`.
+    /// The number of reads in `waiting` and `in_flight`.
     pending: usize,
 }
 
 impl ReadRounds {
-    /// Checks the queue of a leader that has begun `begun` rounds, and has committed these entries
-    /// of its own term.
+    /// Checks the queue of a leader that has started `begun` rounds. `committed` is the range of
+    /// committed entries from its own term.
     pub fn check_invariants(&self, begun: u64, committed: RangeInclusive<LogIndex>) {
         let Some(rounds) = &self.0 else { return };
         assert!(rounds.in_flight.len() <= MAX_READ_ROUNDS, "read rounds are within their limit");
@@ -104,7 +103,7 @@ impl ReadRounds {
         self.0.as_ref().is_none_or(|rounds| rounds.pending == 0)
     }
 
-    /// Whether reads wait for a new round and it may begin.
+    /// Whether reads are waiting for a new round, and the limit on rounds allows one.
     pub fn may_begin(&self) -> bool {
         self.0.as_ref().is_some_and(|rounds| {
             !rounds.waiting.is_empty() && rounds.in_flight.len() < MAX_READ_ROUNDS
@@ -128,7 +127,8 @@ impl ReadRounds {
         }
     }
 
-    /// The ids of this peer's reads, when leadership is lost.
+    /// Consumes the queue and returns the ids of the local reads, which fail when leadership is
+    /// lost.
     pub fn into_ids(self) -> impl Iterator<Item = u64> {
         let rounds = self.0.map(|rounds| *rounds).unwrap_or_default();
         let in_flight = rounds.in_flight.into_iter().flat_map(|round| round.readers);
@@ -150,7 +150,7 @@ struct Batch {
     ids: Vec<u64>,
 }
 
-/// The follower's side. Boxed for the same reason.
+/// The reads that a follower forwards to its leader. They are boxed because most groups have none.
 #[derive(Debug, Default)]
 pub(crate) struct ForwardedReads(Option<Box<Forwarded>>);
 
@@ -158,12 +158,12 @@ pub(crate) struct ForwardedReads(Option<Box<Forwarded>>);
 struct Forwarded {
     waiting: Vec<u64>,
     batches: VecDeque<Batch>,
-    /// The reads in `waiting` and `batches`.
+    /// The number of reads in `waiting` and `batches`.
     pending: usize,
 }
 
 impl ForwardedReads {
-    /// Checks that the count of reads fits the queues.
+    /// Checks that the count of pending reads is consistent with the queues.
     pub fn check_invariants(&self) {
         let Some(reads) = &self.0 else { return };
         let least = reads.waiting.len() + reads.batches.len();
@@ -197,7 +197,7 @@ impl ForwardedReads {
         reads.batches.push_back(Batch { number, expires, ids });
     }
 
-    /// The ids in batch `number`; empty if the batch had its reply before.
+    /// Takes the ids in batch `number`. Returns none if the batch has already completed.
     pub fn take_batch(&mut self, number: u64) -> Vec<u64> {
         let Some(reads) = &mut self.0 else { return Vec::new() };
         let Some(at) = reads.batches.iter().position(|batch| batch.number == number) else {
@@ -213,7 +213,7 @@ impl ForwardedReads {
         self.0.as_ref()?.batches.front().map(|batch| batch.expires)
     }
 
-    /// The ids of expired batches: their request or reply must have been lost.
+    /// Takes the ids of the expired batches, whose request or reply must have been lost.
     pub fn expired(&mut self, now: Time) -> Vec<u64> {
         let mut ids = Vec::new();
         let Some(reads) = &mut self.0 else { return ids };
@@ -224,7 +224,8 @@ impl ForwardedReads {
         ids
     }
 
-    /// All ids, when there is no longer a leader that could reply.
+    /// Consumes the queue and returns all ids. It is used when there is no longer a leader that
+    /// could reply.
     pub fn into_ids(self) -> impl Iterator<Item = u64> {
         let all = self.0.map(|reads| *reads).unwrap_or_default();
         all.batches.into_iter().flat_map(|batch| batch.ids).chain(all.waiting)

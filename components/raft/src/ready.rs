@@ -1,4 +1,5 @@
-//! The [`Ready`]: what to write, send and apply, which is the only output of a [`crate::Group`].
+//! The [`Ready`], the only output of a [`crate::Group`]. It lists what the driver must write, send
+//! and apply.
 
 use bytes::Bytes;
 
@@ -8,8 +9,9 @@ use crate::message::Message;
 use crate::snapshot::SnapshotMeta;
 use crate::types::{HardState, LogIndex, PeerId, Term};
 
-/// How many Readies that need no sync may have [`Ready::messages_after_persist`], until the next is reported durable.
-/// Further such messages are dropped, and their peers ask again. Otherwise they would pile up behind a disk that hangs.
+/// The maximum number of Readies that need no sync but carry [`Ready::messages_after_persist`],
+/// counted until the next Ready is reported durable. Further such messages are dropped, and their
+/// recipients ask again. Otherwise the messages would pile up behind a hung disk.
 pub const MAX_REPLY_READIES: u8 = 32;
 
 /// Readies are numbered from 1, without gaps, for as long as the group lives.
@@ -23,18 +25,19 @@ crate::impl_prefetch!(ReadyNumber);
 pub enum RoleKind {
     /// Follows a leader, or waits for one. Learners stay followers.
     Follower,
-    /// Asks whether it could win an election.
+    /// Asks for pre-votes, to learn whether it could win an election.
     PreCandidate,
     /// Asks for votes.
     Candidate,
-    /// Leads.
+    /// Accepts proposals and replicates the log.
     Leader,
 }
 
-/// The peer's role, term and leader, when they differ from the Ready before.
+/// The peer's role, term and leader. A Ready carries them when they differ from those in the
+/// previous Ready.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct RoleChange {
-    /// The role now.
+    /// The new role.
     pub role: RoleKind,
     /// The term of that role.
     pub term: Term,
@@ -42,42 +45,44 @@ pub struct RoleChange {
     pub leader: Option<PeerId>,
 }
 
-/// The work to do. First take note of `role`: a leader that is no longer one, or that transfers
-/// leadership, must serve no lease read once its messages are out. Then do everything else;
-/// `messages` need not wait for the write.
+/// A batch of work for the driver. Handle `role` first: a leader that has stepped down or is
+/// transferring leadership must not serve lease reads once its messages are sent. Then do
+/// everything else. `messages` need not wait for the write.
 ///
-/// Readies are written in their order, and each atomically: after a crash, no Ready may be there in
-/// part, or without those before it.
+/// The driver must write Readies in order, and each one atomically. After a crash, no Ready may be
+/// on disk in part, or without all earlier ones.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Ready {
     /// The number to report to [`crate::Group::persisted`]; 0 if there is nothing to do.
     pub number: ReadyNumber,
     /// Write this, together with `entries`.
     pub hard_state: Option<HardState>,
-    /// Whether the write must reach the disk before `persisted`. If not, the driver may report the
-    /// Ready as soon as all Readies before it are durable, and leave the write to a later sync. All
-    /// that a crash can then lose is a commit index, which the group finds again.
+    /// Whether the write must be synced before the Ready is reported as persisted. If not, the
+    /// driver may report the Ready as soon as all earlier Readies are durable, and leave the write
+    /// to a later sync. A crash can then lose only a commit index, which the group learns again.
     pub must_sync: bool,
-    /// Append these entries. If the first lies before the log's end, it replaces everything from
-    /// its index on, also what lies beyond the last of these entries.
+    /// Append these entries. If the first one is not beyond the end of the log, truncate the log
+    /// from its index first, including any entries beyond the last of these.
     pub entries: Entries,
-    /// Replace the whole log and the state machine by this snapshot, but only when this Ready and
-    /// all before it are written and their committed entries are applied. Then call
+    /// Replace the whole log and the state machine with this snapshot, but only after this Ready
+    /// and all earlier ones are written and their committed entries are applied. Then call
     /// [`crate::Group::snapshot_installed`].
     pub snapshot: Option<(SnapshotMeta, Bytes)>,
-    /// Send at once.
+    /// Send these messages immediately.
     pub messages: Vec<Message>,
-    /// Send when this Ready and all before it are durable, even if this one has nothing to write.
-    /// These messages promise what those Readies contain.
+    /// Send these messages when this Ready and all earlier ones are durable, even if this one has
+    /// nothing to write. They promise the state that those Readies contain.
     pub messages_after_persist: Vec<Message>,
-    /// Apply in this order. All these entries are durable on this peer, and each comes only once.
+    /// Apply these entries in order. They are all durable on this peer, and each is delivered only
+    /// once.
     pub committed: Entries,
-    /// Reads, by their ids, that may be served once this index is applied.
+    /// The ids of confirmed reads, each with the index that must be applied before the read is
+    /// served.
     pub reads: Vec<(u64, LogIndex)>,
-    /// Ids of reads that failed, to be tried again, maybe on another peer.
+    /// The ids of reads that failed. They can be retried, possibly on another peer.
     pub failed_reads: Vec<u64>,
-    /// Peers that wait for a snapshot, each named once. Produce and send it, then call
-    /// [`crate::Group::snapshot_sent`].
+    /// The peers that need a snapshot, each reported once. Generate and send the snapshot, then
+    /// call [`crate::Group::snapshot_sent`].
     pub snapshots_wanted: Vec<PeerId>,
     /// This peer's role, term and leader, if one of them changed.
     pub role: Option<RoleChange>,
@@ -86,7 +91,7 @@ pub struct Ready {
 }
 
 impl Ready {
-    /// Makes it empty and keeps its capacity.
+    /// Empties the Ready but keeps its allocations.
     pub(crate) fn clear(&mut self) {
         self.number = ReadyNumber(0);
         self.hard_state = None;

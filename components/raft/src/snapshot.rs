@@ -3,7 +3,7 @@
 use crate::configuration::Configuration;
 use crate::types::{LogIndex, Term};
 
-/// The point in the log that a snapshot stands for.
+/// The log position and the configuration that a snapshot represents.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SnapshotMeta {
     /// The last index whose effect the snapshot contains.

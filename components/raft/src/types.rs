@@ -1,5 +1,5 @@
-//! The basic types of the protocol: ids, terms, indexes, instants, log entries and the little state
-//! that a peer must remember across a crash.
+//! The basic types of the protocol: ids, terms, indexes, instants, log entries, and the hard state
+//! that a peer must keep across a crash.
 
 use std::fmt;
 use std::ops::{Add, Sub};
@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-/// One Raft group. Every message names its group, so that a message which went astray between
-/// groups, or between clusters with different ids, is refused.
+/// The id of a Raft group. Every message carries it, so that a message that is misrouted to another
+/// group, or to a cluster with a different id, is rejected.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct GroupId(pub u64);
 
-/// One replica of a group. Never reused: a replica that was removed and added
-/// again comes back under a new id.
+/// The id of one replica of a group. It is never reused: a replica that is removed and added again
+/// gets a new id.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct PeerId(pub u64);
 
@@ -22,7 +22,7 @@ pub struct PeerId(pub u64);
 pub struct Identity {
     /// The group that the peer belongs to.
     pub group: GroupId,
-    /// The peer's id; not 0.
+    /// The peer's id, which is never 0.
     pub peer: PeerId,
 }
 
@@ -30,7 +30,8 @@ pub struct Identity {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct Term(pub u64);
 
-/// A position in the log. The first entry has index 1; 0 means "before it".
+/// A position in the log. The first entry has index 1, and index 0 stands for the position before
+/// it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct LogIndex(pub u64);
 
@@ -65,14 +66,14 @@ impl fmt::Display for LogIndex {
     }
 }
 
-/// How far ahead of its own term a peer accepts another's term. Each term is an election, and one
-/// every 100 ms for 13 years makes fewer terms than this. If a false message leads a peer this far
-/// ahead, the peer still brings its group along, since the others accept its replies. A message
-/// with a higher term is refused, and nothing is lost.
+/// How far ahead of its own term a peer accepts another peer's term. Each term is an election, and
+/// even one election every 100 ms for 13 years stays below this limit. If a corrupt message moves a
+/// peer this far ahead, its group still follows it, because the others accept its replies. A
+/// message with a higher term is rejected, which loses nothing.
 pub const MAX_TERM_JUMP: u64 = 1 << 32;
 
-/// How far beyond the end of its log a peer accepts an index. Each index is an entry, and a hundred
-/// thousand each second for 89 years are fewer than this.
+/// How far beyond the end of its log a peer accepts an index. Even 100,000 entries per second for
+/// 89 years stay below this limit.
 pub const MAX_INDEX_JUMP: u64 = 1 << 48;
 
 impl Term {
@@ -111,7 +112,7 @@ impl LogIndex {
 }
 
 impl Time {
-    /// So many milliseconds after the clock's beginning.
+    /// The instant `millis` milliseconds after the clock's origin.
     #[must_use]
     pub const fn from_millis(millis: u64) -> Time {
         Time(millis.saturating_mul(NANOS_PER_MILLI))
@@ -153,18 +154,19 @@ impl Sub for Time {
 pub struct Entry {
     /// The term of the leader that appended it.
     pub term: Term,
-    /// Its position.
+    /// The entry's position in the log.
     pub index: LogIndex,
-    /// Its content.
+    /// The entry's content.
     pub payload: Payload,
 }
 
-/// About what an entry costs beyond its payload, in bytes.
+/// The approximate overhead of an entry beyond its payload, in bytes.
 const ENTRY_HEADER_BYTES: usize = 32;
 
 impl Payload {
-    /// The bytes that an entry with this payload counts for in a message, in memory and in the
-    /// uncommitted budget: the payload and a fixed share for the entry's header.
+    /// The size that an entry with this payload is charged in messages, in the cache and against
+    /// the limit on uncommitted bytes. It is the size of the payload plus a fixed overhead for the
+    /// entry's header.
     #[must_use]
     pub fn bytes(&self) -> usize {
         ENTRY_HEADER_BYTES
@@ -177,7 +179,7 @@ impl Payload {
 }
 
 impl Entry {
-    /// The bytes that the entry counts for: see [`Payload::bytes`].
+    /// The size that the entry is charged. See [`Payload::bytes`].
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.payload.bytes()
@@ -189,7 +191,7 @@ impl Entry {
 pub enum Payload {
     /// The first entry of every new leader. Committing it commits everything before it (Raft §8).
     Noop,
-    /// A command of the driver, opaque here.
+    /// A command from the driver. It is opaque to Raft.
     Command(Bytes),
     /// A change of the group's members. Boxed, because it is large and rare.
     Change(Box<ConfChange>),
@@ -200,28 +202,28 @@ crate::impl_prefetch!(LogIndex);
 crate::impl_prefetch!(PeerId);
 crate::impl_prefetch!(Term);
 
-/// A change of members. One step that touches at most one voter takes effect directly; anything
+/// A membership change. A change that affects at most one voter takes effect directly, and anything
 /// larger goes through a joint configuration (dissertation §4.3). A change without steps *leaves*
 /// the joint configuration.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ConfChange {
-    /// What changes, all at once.
+    /// The steps, which are applied atomically.
     pub steps: Vec<ChangeStep>,
-    /// How the joint configuration ends that these steps may lead into.
+    /// How the group leaves the joint configuration, if these steps enter one.
     pub leave: LeaveJoint,
-    /// The driver's own data, carried along.
+    /// Opaque data that the driver attaches to the change.
     pub context: Bytes,
 }
 
 /// One step of a change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ChangeStep {
-    /// A peer that votes and campaigns; promotes a learner.
+    /// Adds a voter, which votes and may campaign, or promotes a learner to one.
     AddVoter(PeerId),
-    /// A peer that only receives the log; demotes a voter.
+    /// Adds a learner, which only receives the log, or demotes a voter to one.
     AddLearner(PeerId),
-    /// A peer that votes and keeps the log, and stores no data. It leads only until
-    /// it has brought a voter with data up to date.
+    /// Adds a witness, which votes and keeps the log but stores no data. It leads only until it has
+    /// brought a voter with data up to date.
     AddWitness(PeerId),
     /// Removes a peer, whatever its role.
     Remove(PeerId),
@@ -230,15 +232,15 @@ pub enum ChangeStep {
 /// Whether the leader or the driver proposes the end of a joint configuration.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum LeaveJoint {
-    /// The leader, as soon as it has applied the joint configuration.
+    /// The leader proposes it as soon as it has applied the joint configuration.
     #[default]
     Auto,
-    /// The driver, with a [`ConfChange`] without steps.
+    /// The driver proposes it, as a [`ConfChange`] without steps.
     Explicit,
 }
 
-/// The state that a peer must never forget. It is written with the entries of the same
-/// [`crate::Ready`], in one atomic write.
+/// The state that a peer must never lose. It is written atomically with the entries of the same
+/// [`crate::Ready`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct HardState {
     /// The latest term that this peer has seen.

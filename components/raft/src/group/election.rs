@@ -15,8 +15,8 @@ use crate::quorum::{self, Tally};
 use crate::types::{LogIndex, PeerId, Term, Time};
 
 impl<R: LogReader> Group<R> {
-    /// Starts a campaign as if the election timeout had passed. Does nothing while this peer leads,
-    /// is bound by its promise to a live leader, or may not lead.
+    /// Starts a campaign as if the election timeout had expired. Does nothing if this peer is the
+    /// leader, is bound by its promise to a live leader, or is not eligible to lead.
     pub fn campaign(&mut self, now: Time) {
         self.advance(now);
         if !self.is_in_lease() && self.is_electable() {
@@ -32,7 +32,8 @@ impl<R: LogReader> Group<R> {
         }
     }
 
-    /// Whether this peer follows a live leader, or is one, and so elects no other.
+    /// Whether this peer is a leader or follows a live one, and therefore refuses to vote for
+    /// another peer.
     pub(super) fn is_in_lease(&self) -> bool {
         if bug!(VoteInLease) {
             return false;
@@ -46,10 +47,10 @@ impl<R: LogReader> Group<R> {
         self.configuration.is_voter(self.me.peer)
     }
 
-    /// Whether this peer votes and stores no data. A witness leads only to transfer leadership. It
-    /// must be able to lead, because an entry that a lost leader and a witness committed together
-    /// may be in no other log. Then the witness refuses its vote to all others, and without it no
-    /// other peer could ever be elected.
+    /// Whether this peer is a witness, which votes but stores no data. A witness leads only to
+    /// transfer leadership. It must be able to lead, because an entry that a failed leader
+    /// committed together with the witness may be in no other log. The witness would then refuse
+    /// its vote to all other peers, and none of them could be elected without it.
     pub(super) fn is_witness(&self) -> bool {
         self.configuration.is_witness(self.me.peer)
     }
@@ -102,9 +103,9 @@ impl<R: LogReader> Group<R> {
     fn become_candidate(&mut self, pre: bool, votes: Vec<(PeerId, bool)>) {
         let deadline = match (pre, self.is_witness()) {
             (true, false) => self.pre_vote_retry_deadline(),
-            // Peers with a higher priority had their chance to go first, so a candidate waits the
-            // usual time before its next attempt. Otherwise a peer with a short timeout that cannot
-            // win could keep ahead of one with a long timeout.
+            // Peers with a higher priority have had their chance to go first, so a candidate waits
+            // only the usual time before its next attempt. Otherwise a peer that has a short
+            // timeout but cannot win could keep pre-empting a peer with a long timeout.
             (false, false) => self.deadline_after(0),
             (_, true) => self.deadline_after(WITNESS_DELAY_TIMEOUTS),
         };
@@ -132,7 +133,7 @@ impl<R: LogReader> Group<R> {
         self.log.term(index).map_or(CommitPoint::default(), |term| CommitPoint { index, term })
     }
 
-    /// Takes a commit point that another peer sent.
+    /// Advances the commit index to a commit point from another peer, if this log has that entry.
     pub(super) fn learn_commit(&mut self, commit: CommitPoint) {
         let leads = matches!(self.role, Role::Leader(_));
         if leads || self.installing.is_some() || commit.index <= self.log.commit() {
@@ -155,8 +156,9 @@ impl<R: LogReader> Group<R> {
             && granted
             && follower.deadline < self.now
         {
-            // A peer that was quiescent may learn only by this request that its leader is lost. Its
-            // own campaign would come too late to win, and cost messages and a write.
+            // A quiescent peer may first learn from this request that its leader has failed.
+            // Postpone its own campaign, which would come too late to win and would waste messages
+            // and a write.
             follower.deadline = self.now + self.config.heartbeat_interval;
         }
         let term = if granted { term } else { self.term };
@@ -164,26 +166,27 @@ impl<R: LogReader> Group<R> {
         self.outbox.send(Message { term, ..self.message(from, body) });
     }
 
-    /// Whether this peer asks for pre-votes itself, and leaves the election to a rival whose
-    /// request has crossed its own. Otherwise each would get the other's pre-vote, and ask for
-    /// votes in the same term. Where no third peer replies, neither could win it, and an election
-    /// timeout would pass in vain. Where a node is lost that led thousands of groups, this would
-    /// happen to many of them.
+    /// Whether this peer should abandon its own pre-vote round in favour of `rival`, whose request
+    /// crossed its own in flight. Otherwise each would grant the other's pre-vote, and both would
+    /// request votes in the same term. If no third peer replies, the vote is split and an election
+    /// timeout is wasted. After the failure of a node that led thousands of groups, that would
+    /// happen in many of them.
     ///
-    /// The two decide alike, because they compare the same. It is another one in each group that
-    /// goes first. If it does not win, this peer asks again soon.
+    /// Both peers reach the same decision, because they compare the same values. The rank depends
+    /// on the group id, so the preferred peer varies from group to group. If the rival does not
+    /// win, this peer soon tries again.
     fn yields_to(&self, rival: PeerId, last: (Term, LogIndex)) -> bool {
         if bug!(SplitVoteOnCrossedPreVotes) {
             return false;
         }
 
         let Role::Candidate(Candidate { pre: true, votes, .. }) = &self.role else { return false };
-        // It has replied to this peer's request, so it asks for another reason.
+        // If the rival has already replied to this peer's request, the two requests did not cross.
         let has_replied = votes.iter().any(|(peer, _)| *peer == rival);
         let (index, term) = self.log.last();
         let rank = |peer: PeerId| {
             let number = mix::fibonacci(peer.0 ^ self.me.group.0);
-            // A witness would only transfer leadership.
+            // Prefer a peer with data, because a witness would only transfer leadership.
             (!self.configuration.is_witness(peer), number)
         };
         !has_replied
@@ -239,7 +242,8 @@ impl<R: LogReader> Group<R> {
         self.record_vote(false, from, granted);
     }
 
-    /// Counts the candidate's own vote, if it is durable. Called when any write became durable.
+    /// Counts the candidate's own vote if it is durable. This is called whenever a write becomes
+    /// durable.
     pub(super) fn count_own_vote(&mut self) {
         let own = self.me.peer;
         if self.vote == Some(own) && self.is_vote_durable() {
@@ -247,7 +251,7 @@ impl<R: LogReader> Group<R> {
         }
     }
 
-    /// Whether the term, and the vote in it, are on the disk.
+    /// Whether the current term and vote are durable.
     pub(super) fn is_vote_durable(&self) -> bool {
         let reported = (self.reported_state.term, self.reported_state.vote);
         reported == (self.term, self.vote) && self.vote_ready <= self.persisted_ready
@@ -275,8 +279,9 @@ impl<R: LogReader> Group<R> {
         }
     }
 
-    /// Follows `leader`, or nobody yet, in `term`. Keeps the election deadline if there is one:
-    /// only a leader or a granted vote puts it off.
+    /// Becomes a follower in `term`. `leader` is `None` if the leader is not known yet. An existing
+    /// election deadline is kept, because only a message from a leader or a granted vote postpones
+    /// it.
     pub(super) fn become_follower(&mut self, term: Term, leader: Option<PeerId>) {
         assert!(term >= self.term, "terms never fall: {} to {term}", self.term);
         let is_newer = term > self.term;
@@ -290,7 +295,7 @@ impl<R: LogReader> Group<R> {
         }
         let deadline = match &self.role {
             Role::Follower(follower) => follower.deadline,
-            // Another candidate was faster, and gets the time that an election may take.
+            // Another candidate was faster. Give it a full timeout to finish its election.
             Role::Candidate(candidate) if candidate.pre && is_newer => self.election_deadline(),
             Role::Candidate(candidate) => candidate.deadline,
             Role::Leader(_) => self.election_deadline(),
@@ -298,7 +303,7 @@ impl<R: LogReader> Group<R> {
         self.set_role(Role::Follower(Follower::new(leader, deadline)));
     }
 
-    /// Changes the role. Reads that waited in the old role fail.
+    /// Changes the role, and fails the reads that were pending in the old role.
     pub(super) fn set_role(&mut self, next: Role) {
         if !matches!(next, Role::Leader(_)) {
             self.log.set_replicated(LogIndex(u64::MAX));
@@ -310,7 +315,8 @@ impl<R: LogReader> Group<R> {
         }
     }
 
-    /// Campaigns after a [`MessageBody::TimeoutNow`], as soon as changes of members are applied.
+    /// Starts the campaign that a [`MessageBody::TimeoutNow`] requested, once all committed
+    /// membership changes are applied.
     pub(super) fn campaign_if_asked(&mut self) {
         if let Role::Follower(Follower { asked_to_campaign: true, .. }) = self.role
             && self.is_electable()
@@ -327,9 +333,10 @@ impl<R: LogReader> Group<R> {
         }
     }
 
-    /// When to ask for pre-votes again. They disturb nobody, and a voter that heard the lost leader
-    /// a little later than this peer agrees soon. So the first attempts follow each other quickly,
-    /// and the later ones, where there is perhaps no majority, do not.
+    /// The deadline for the next pre-vote round, with exponential backoff. Pre-votes do not disrupt
+    /// the group, and a voter that heard from the failed leader slightly later than this peer will
+    /// soon grant one, so the first retries are quick. Later retries are slower, because a majority
+    /// may be unreachable.
     fn pre_vote_retry_deadline(&mut self) -> Time {
         let Config { heartbeat_interval, election_timeout, .. } = *self.config;
         let wait = heartbeat_interval.saturating_mul(1 << self.attempts.min(16));
@@ -339,8 +346,8 @@ impl<R: LogReader> Group<R> {
         self.now + wait + Duration::from_nanos(self.random.below(nanos.max(1)))
     }
 
-    /// Restarts the election timeout and promises to elect no other leader, because a message from
-    /// the leader came.
+    /// Handles contact from the leader: restarts the election timer, and renews the promise not to
+    /// vote for another peer.
     pub(super) fn reset_election_timer(&mut self) {
         self.attempts = 0;
         self.in_lease_until = self.now + self.config.election_timeout;
@@ -361,7 +368,7 @@ impl<R: LogReader> Group<R> {
 
     /// A random deadline after one to one and a half election timeouts, plus `extra_timeouts` more.
     fn deadline_after(&mut self, extra_timeouts: u32) -> Time {
-        // Computed in whole nanoseconds, because it is needed with every message of a leader.
+        // This runs for every message from a leader, so it uses integer nanoseconds for speed.
         let base = self.config.election_timeout;
         let base = base.as_secs() * 1_000_000_000 + u64::from(base.subsec_nanos());
         let random = self.random.below((base / 2).max(1));

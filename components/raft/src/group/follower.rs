@@ -1,5 +1,5 @@
-//! The follower: appends, heartbeats and snapshots flow in, and replies flow out. A follower
-//! acknowledges only what is durable, and never replaces a committed entry.
+//! The follower's side of replication. A follower receives appends, heartbeats and snapshots, and
+//! replies to them. It acknowledges only durable entries, and never replaces a committed entry.
 
 use bytes::Bytes;
 use esker_mutants::bug;
@@ -39,8 +39,8 @@ impl<R: LogReader> Group<R> {
     ) -> Result<(), StepError> {
         let change = self.check_entries(from, (prev_index, prev_term), &entries)?;
         if self.installing.is_some() {
-            // The log is about to be replaced, so its content means nothing now, and a refusal
-            // would ask for another snapshot.
+            // The snapshot is about to replace the log, so the log's content is irrelevant. A
+            // rejection would only make the leader send another snapshot.
             return Ok(());
         }
         let end = LogIndex(prev_index.0.saturating_add(entries.len() as u64));
@@ -78,9 +78,10 @@ impl<R: LogReader> Group<R> {
         Ok(())
     }
 
-    /// Checks the term of the leader's entry at an index that is committed here. Up to our commit
-    /// index, every leader's log equals ours, unless a voter has lost durable state. Of a compacted
-    /// entry we know only that its term is not above the last compacted one.
+    /// Checks the term of the leader's entry at an index that this peer has committed. Every
+    /// leader's log matches ours up to our commit index, unless a voter has lost durable state. For
+    /// a compacted entry, we can check only that its term does not exceed the term of the last
+    /// compacted entry.
     fn check_committed(
         &self,
         from: PeerId,
@@ -97,8 +98,7 @@ impl<R: LogReader> Group<R> {
         }
     }
 
-    /// Appends the entries that the log does not have. Entries in the log that contradict them are
-    /// truncated first.
+    /// Appends the entries that the log does not have yet, after truncating any conflicting suffix.
     fn take_entries(&mut self, entries: Entries, change: Option<LogIndex>) {
         let last = self.log.last_index();
         let mut new = last.next();
@@ -118,8 +118,8 @@ impl<R: LogReader> Group<R> {
         self.log.extend(entries.since(new), change);
     }
 
-    /// Checks that the entries continue `prev` and each other. Returns the index of the last change
-    /// of members among them.
+    /// Checks that the entries follow `prev` without gaps and that their terms never decrease.
+    /// Returns the index of the last membership change among them.
     fn check_entries(
         &self,
         from: PeerId,
@@ -154,7 +154,8 @@ impl<R: LogReader> Group<R> {
         Ok(())
     }
 
-    /// Takes the commit index of a leader that knows this peer to have everything up to there.
+    /// Adopts the commit index from a heartbeat. The leader has capped it at this peer's match
+    /// index.
     pub(super) fn learn_from_heartbeat(
         &mut self,
         from: PeerId,
@@ -165,9 +166,9 @@ impl<R: LogReader> Group<R> {
             let is_beyond_log = commit > last;
             bug!(CommitPastMatchIndex, is_beyond_log = false);
             if is_beyond_log {
-                // The leader sends no commit index beyond what this peer has acknowledged. So this
-                // peer's disk has lost entries. It may have lost votes too, and the peer must not
-                // go on.
+                // The leader never sends a commit index beyond what this peer has acknowledged, so
+                // this peer's disk has lost entries. It may have lost votes too, so the peer must
+                // stop.
                 return Err(StepError::LostEntries { here: self.me.peer, from, commit, last });
             }
             self.log.commit_to(commit.min(last));
@@ -175,9 +176,9 @@ impl<R: LogReader> Group<R> {
         Ok(())
     }
 
-    /// A reply is a promise to elect no other leader for a while. After a restart, a peer without
-    /// any record that it ever ran would not know of its promise. So the reply waits, if necessary,
-    /// until there is such a record.
+    /// Sends a reply to the leader. A reply is a promise not to vote for another peer for a while.
+    /// A peer with no durable record of having run would not know after a restart that it may have
+    /// made such a promise. The reply therefore waits until the hard state is durable.
     pub(super) fn reply_as_follower(&mut self, to: PeerId, body: MessageBody) {
         let reply = self.message(to, body);
         if bug!(RespondBeforeFirstSync) {
@@ -196,8 +197,8 @@ impl<R: LogReader> Group<R> {
         self.learn_commit(commit);
     }
 
-    /// Handles a snapshot (Raft §7). The data is here already. The next Ready asks the driver to
-    /// install it, unless the log already reaches that far.
+    /// Handles a snapshot whose data has already arrived (Raft §7). The next Ready asks the driver
+    /// to install it, unless the log already covers it.
     pub(super) fn on_install_snapshot(
         &mut self,
         from: PeerId,
@@ -230,8 +231,8 @@ impl<R: LogReader> Group<R> {
         Ok(())
     }
 
-    /// Reports that the driver has durably replaced its log and its state machine by the snapshot
-    /// of [`crate::Ready::snapshot`] at `index`.
+    /// Reports that the driver has durably replaced its log and its state machine with the snapshot
+    /// at `index` from [`crate::Ready::snapshot`].
     pub fn snapshot_installed(&mut self, now: Time, index: LogIndex) {
         self.advance(now);
         if self.installing.as_ref().is_none_or(|installing| installing.meta.index != index) {

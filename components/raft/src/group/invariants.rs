@@ -1,10 +1,10 @@
 //! The invariants of a group's state, checked as a whole.
 //!
-//! They hold between any two inputs, whatever messages came, so a violation is a bug in this crate.
-//! Debug builds check them after each message, tick and Ready, and the simulator after each of its
-//! steps. The check allocates nothing, and its cost does not grow with the log. The log, the
-//! trackers and the read queues check their own fields. Preconditions that are cheap are asserted
-//! where the state changes, in every build.
+//! The invariants hold between any two inputs, whatever messages have arrived, so a violation is a
+//! bug in this crate. Debug builds check them after each message, tick and Ready, and the simulator
+//! checks them after each of its steps. The check allocates nothing, and its cost does not grow
+//! with the log. The log, the trackers and the read queues check their own fields. Cheap
+//! preconditions are asserted in every build, at the place where the state changes.
 
 use super::Group;
 use super::role::{Follower, Leader, Role};
@@ -15,9 +15,9 @@ impl<R: LogReader> Group<R> {
     /// Checks the invariants of this peer's state.
     ///
     /// # Panics
-    /// If one is violated, with a sentence that names it.
+    /// If an invariant is violated. The panic message names it.
     pub fn check_invariants(&self) {
-        // A deliberate bug is there to test the simulator's own checks, which must see it first.
+        // A planted bug tests the simulator's own checks, so those must be the first to detect it.
         if esker_mutants::is_any_planted() {
             return;
         }
@@ -110,7 +110,7 @@ impl<R: LogReader> Group<R> {
         }
     }
 
-    /// The conditions under which store liveness may renew a lease.
+    /// Checks the conditions under which store liveness may renew a lease.
     fn check_quiescence(&self, leader: &Leader) {
         let Some(quiesce) = &leader.quiesce else { return };
         assert!(self.liveness.is_some(), "quiescence needs store liveness");

@@ -1,5 +1,5 @@
-//! The leader: proposals, replication, the commit rule (Raft §5.3, §5.4.2) and the lease. It
-//! commits by counting only entries of its own term.
+//! The leader: proposals, replication, the commit rule (Raft §5.3, §5.4.2) and the lease. A leader
+//! commits by counting replicas only for entries of its own term.
 
 use bytes::Bytes;
 use esker_mutants::bug;
@@ -21,7 +21,7 @@ use crate::types::{Entry, Identity, LogIndex, Payload, PeerId, Term, Time};
 /// Why a proposal was refused. Nothing was appended.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum ProposeError {
-    /// Only the leader takes proposals.
+    /// This peer is not the leader, and only the leader accepts proposals.
     #[error("peer {peer} does not lead; the leader is {leader:?}")]
     NotLeader {
         /// This peer.
@@ -29,43 +29,45 @@ pub enum ProposeError {
         /// The leader that this peer knows, if any.
         leader: Option<PeerId>,
     },
-    /// Further proposals could keep the next leader from ever catching up.
+    /// A leadership transfer is in progress. Further proposals could keep its target from ever
+    /// catching up.
     #[error("leadership is being transferred to peer {target}")]
     TransferInProgress {
-        /// The next leader.
+        /// The target of the transfer.
         target: PeerId,
     },
-    /// A witness leads only until it has brought a voter with data up to date.
+    /// This peer is a witness, which leads only until it has brought a voter with data up to date.
     #[error("peer {peer} is a witness and leads only to transfer leadership")]
     Witness {
         /// This peer.
         peer: PeerId,
     },
-    /// Larger than [`Config::max_entry_bytes`].
+    /// The proposal is larger than [`Config::max_entry_bytes`].
     #[error("a proposal of {bytes} bytes is over the limit of {limit}")]
     TooLarge {
-        /// Bytes of the proposal.
+        /// The size of the proposal.
         bytes: usize,
-        /// Bytes that it may have.
+        /// The maximum size.
         limit: usize,
     },
-    /// Proposals come faster than the group commits them.
+    /// The limit on uncommitted bytes is reached, because proposals arrive faster than the group
+    /// commits them.
     #[error("{bytes} bytes of proposals are not committed yet")]
     UncommittedFull {
-        /// Bytes that are not committed.
+        /// The total size of the uncommitted proposals.
         bytes: usize,
     },
-    /// One change of members at a time.
+    /// An earlier membership change may still be pending, and only one is allowed at a time.
     #[error("a change of members up to entry {index} is not applied yet")]
     ChangePending {
-        /// The index up to which a change lies, or may lie.
+        /// The highest index that may hold an unapplied change.
         index: LogIndex,
     },
-    /// The new configuration has witnesses, and no voter with data that could be brought up to date
-    /// without a snapshot. Afterwards no voter might have the data.
+    /// The new configuration has witnesses, but no voter with data that can catch up without a
+    /// snapshot. After the change, possibly no voter would have the data.
     #[error("after the change no voter with data would be up to date: catch one up first")]
     DataWouldBeLost,
-    /// The change does not fit the configuration.
+    /// The change is not valid for the current configuration.
     #[error(transparent)]
     InvalidChange(#[from] ConfigError),
 }
@@ -97,7 +99,7 @@ impl<R: LogReader> Group<R> {
         Ok(())
     }
 
-    /// The state of this leader, if it may propose now.
+    /// Returns the leader's state if this peer may propose now.
     pub(super) fn proposer(&mut self) -> Result<&mut Leader, ProposeError> {
         let (peer, known, witness) = (self.me.peer, self.leader(), self.is_witness());
         match &mut self.role {
@@ -110,10 +112,10 @@ impl<R: LogReader> Group<R> {
         }
     }
 
-    /// Lets the followers know at once when the entry at `index`, which this leader has proposed,
-    /// is committed. That matters only without [`Config::prompt_commits`], and only for commands
-    /// that others wait for at a follower. Changes of members and the first entry of a term need no
-    /// call, nor do reads of followers.
+    /// Asks the leader to notify its followers as soon as the entry that it proposed at `index` is
+    /// committed. This matters only without [`Config::prompt_commits`], and only for commands that
+    /// something on a follower waits for. Membership changes, the first entry of a term and
+    /// follower reads are announced automatically.
     pub fn announce_commit(&mut self, index: LogIndex) {
         if let Role::Leader(leader) = &mut self.role {
             leader.announced = leader.announced.max(index);
@@ -143,7 +145,7 @@ impl<R: LogReader> Group<R> {
         let tracker = |peer| (peer, Tracker::new(last.next(), now));
         let mut trackers: Vec<_> = self.configuration.peers().map(tracker).collect();
         trackers.shrink_to_fit();
-        // Any entry in the tail may be a change of members.
+        // Any entry in the log's tail may be a membership change.
         let pending_change = last;
         bug!(IgnoreConfChangeInTail, pending_change = LogIndex(0));
         let leader = Leader {
@@ -178,7 +180,7 @@ impl<R: LogReader> Group<R> {
         self.count_own_log();
     }
 
-    /// Counts the leader's own log towards the quorum. It counts like any other, so only as far as
+    /// Counts the leader's own log towards the quorum. Like any other log, it counts only as far as
     /// it is durable.
     pub(super) fn count_own_log(&mut self) {
         let Role::Leader(leader) = &mut self.role else { return };
@@ -213,8 +215,8 @@ impl<R: LogReader> Group<R> {
             leader.tracker(peer).map_or(LogIndex(0), Tracker::match_index)
         });
         let before = self.log.commit();
-        // Everything from the first entry of this term on is of this term. Nothing older is
-        // committed by counting (Raft §5.4.2, figure 8).
+        // All entries from `term_start` on belong to this term. Older entries are never committed
+        // by counting replicas (Raft §5.4.2, figure 8).
         let own_term = index >= leader.term_start;
         bug!(CommitOlderTermByCount, own_term = true);
         if own_term && index > before {
@@ -252,7 +254,8 @@ impl<R: LogReader> Group<R> {
                     && can_be_transferee
                     && leader.transfer.is_none()
                 {
-                    // A witness leads on for as long as it brings somebody closer to taking over.
+                    // A witness remains leader for as long as a possible successor is making
+                    // progress.
                     leader.transfer_by = self.now + self.config.election_timeout;
                 }
                 if advanced && match_index > self.log.commit() {
@@ -308,10 +311,10 @@ impl<R: LogReader> Group<R> {
         }
     }
 
-    /// Pauses replication to these peers, and resumes it to all others. A paused peer gets no
-    /// entries and no snapshots, because its node has no space for more. It still gets heartbeats,
-    /// and is asked where its log agrees. The driver has to leave enough others to decide: see
-    /// [`quorum::tally`]. A new leader pauses nobody.
+    /// Pauses replication to `peers`, and resumes it to all others. The driver pauses a peer whose
+    /// node is out of space. A paused peer gets no entries or snapshots, but still gets heartbeats
+    /// and empty probes. The driver must leave a quorum unpaused: see [`quorum::tally`]. A new
+    /// leader starts with no paused peers.
     pub fn pause_replication(&mut self, peers: &[PeerId]) {
         let Role::Leader(leader) = &mut self.role else { return };
         let mut is_any_resumed = false;
@@ -323,8 +326,8 @@ impl<R: LogReader> Group<R> {
         leader.replicate |= is_any_resumed;
     }
 
-    /// Reports how the sending of a snapshot ended that [`crate::Ready::snapshots_wanted`] asked
-    /// for. Appends to `to` resume only after this call, or after a reply from `to`.
+    /// Reports the outcome of sending a snapshot that [`crate::Ready::snapshots_wanted`] requested.
+    /// Appends to `to` resume only after this call, or after a reply from `to`.
     pub fn snapshot_sent(&mut self, to: PeerId, outcome: SnapshotOutcome) {
         let Role::Leader(leader) = &mut self.role else { return };
         let Some(tracker) = leader.tracker_mut(to) else { return };
@@ -345,7 +348,8 @@ impl<R: LogReader> Group<R> {
         let Role::Leader(leader) = &mut self.role else { return };
         let stamp = Stamp { round: leader.round, sent };
         for (to, tracker) in leader.trackers.iter_mut().filter(|(to, _)| *to != from) {
-            // Beyond the prefix that this follower is known to share, its log may differ.
+            // Cap the commit index at the follower's match index, because its log may diverge
+            // beyond that.
             let known = tracker.match_index();
             let commit = self.log.commit().min(known);
             bug!(CommitPastMatchIndex, commit = self.log.commit());
@@ -392,11 +396,12 @@ impl<R: LogReader> Group<R> {
                     if has_data {
                         replication.outbox.want_snapshot(*to);
                     } else {
-                        // Another leader may have data, or a log that goes back further.
+                        // A witness has no data for a snapshot. Another leader may have data, or a
+                        // log that goes back further.
                         tracker.snapshot_failed();
                     }
                 }
-                // They are sent when the driver has read them.
+                // The entries are sent once the driver has read them from disk.
                 Err(LogReadError::Pending { .. }) => {}
                 Err(failure) => replication.outbox.log_failed(failure),
             }
@@ -411,28 +416,29 @@ impl<R: LogReader> Group<R> {
         }
     }
 
-    /// The end of the time in which this leader may serve reads from its own state without a
-    /// message; `None` if it may not.
+    /// The expiry of the lease, until which this leader may serve reads locally without sending a
+    /// message. `None` means that it has no lease.
     ///
-    /// A quorum that replied to messages sent at time T has promised to elect no other leader for
-    /// one election timeout from T, measured by clocks that may run faster than ours. The driver
-    /// must stop using an earlier result of this function **before** it sends the messages of the
-    /// next Ready.
+    /// A quorum that has replied to messages sent at time T has promised not to elect another
+    /// leader for one election timeout from T, measured by clocks that may run faster than ours.
+    /// The driver must stop using an earlier result of this function **before** it sends the
+    /// messages of the next Ready.
     #[must_use]
     pub fn lease_until(&self) -> Option<Time> {
         Some(self.quorum_acked_at()? + self.config.lease())
     }
 
-    /// When this leader sent the newest message that a quorum has replied to in its term; `None` if it
-    /// may not serve reads from its own state. No other peer had been elected by then, whatever the
-    /// clocks do.
+    /// The send time of the newest message that a quorum has acknowledged in this term, or `None`
+    /// if this peer may not serve reads locally. No other peer had been elected by that time,
+    /// regardless of clock behaviour.
     #[must_use]
     pub fn quorum_acked_at(&self) -> Option<Time> {
         let Role::Leader(leader) = &self.role else { return None };
         let void = leader.lease_void;
         bug!(KeepLeaseAfterTransfer, void = false);
-        // A peer that has applied a change which is not applied here may treat its promise as void,
-        // because it was given to an old configuration. A voter that remains alone does so.
+        // There is no lease while a membership change is pending. A peer that has already applied
+        // the change may consider its promise void, because it made the promise in the old
+        // configuration. A peer that becomes the only voter does so.
         let changing = leader.pending_change > self.log.applied();
         bug!(KeepLeaseDuringConfChange, changing = false);
         let unsure = void || changing || leader.transfer.is_some();
@@ -458,7 +464,7 @@ impl<R: LogReader> Group<R> {
     }
 }
 
-/// The state that all followers are served from.
+/// The state that replication to all followers shares within one Ready.
 struct Replication<'a, R> {
     log: &'a crate::log::Log<R>,
     limits: FlowLimits,
@@ -475,15 +481,15 @@ struct Replication<'a, R> {
 
 impl<R: LogReader> Replication<'_, R> {
     fn serve(&mut self, to: PeerId, tracker: &mut Tracker) -> Result<(), LogReadError> {
-        // This loop ends, because each append uses up a probe's turn, fills the pipeline, or comes
-        // closer to the log's end.
+        // The loop terminates, because each append either pauses the probe, adds to the bounded
+        // pipeline, or moves closer to the end of the log.
         while tracker.may_send(self.limits) {
             let probing = tracker.state() == ProgressState::Probe;
             let has_all = tracker.next_index() > self.log.last_index();
             if !probing && (has_all || tracker.is_paused()) {
                 break;
             }
-            // A paused peer is only asked where its log agrees.
+            // A paused peer gets only empty probes, which find where its log matches.
             let max_bytes = if tracker.is_paused() { 0 } else { self.max_bytes };
             self.append_to(to, tracker, max_bytes)?;
         }
@@ -507,7 +513,8 @@ impl<R: LogReader> Replication<'_, R> {
         self.outbox.send(Message { group, from, to, term: self.term, body });
     }
 
-    /// Sends one append of at most about `max_bytes`, or without entries if that is zero.
+    /// Sends one append with at most about `max_bytes` of entries. If `max_bytes` is zero, the
+    /// append is empty.
     fn append_to(
         &mut self,
         to: PeerId,

@@ -1,19 +1,19 @@
 //! Membership changes: proposing, applying and leaving configurations.
 //!
-//! A configuration takes effect when its entry is **applied**, not when it is
-//! appended, so that the driver can veto it and that no configuration ever has
-//! to be taken back. Three rules make that safe:
+//! A configuration takes effect when its entry is **applied**, not when it is appended. This lets
+//! the driver veto a change, and means that no configuration ever has to be rolled back. Three
+//! rules make it safe:
 //!
-//! 1. A leader proposes a change only when everything up to the one before is
-//!    applied here, and a new leader takes its whole unapplied tail for one.
+//! 1. A leader proposes a change only after it has applied the previous change. A new leader
+//!    assumes that any entry in its unapplied tail may be a change.
 //! 2. So an append that carries change k+1 also carries a commit index that covers change k. A peer
 //!    that has k+1 in its log knows that k is committed, because entries and commit index are
 //!    written together.
-//! 3. No peer campaigns that knows of a committed change it has not applied.
+//! 3. A peer does not campaign while it knows of a committed change that it has not applied.
 //!
 //! A candidate is therefore at most one change behind any possible leader, and majorities of
-//! neighbouring configurations always share a voter. A voter does not check its configuration: a
-//! learner that was promoted and has not heard of it yet still gives its vote.
+//! consecutive configurations always share a voter. A peer does not check its own configuration
+//! before it votes, so a learner that has not yet heard of its promotion still grants its vote.
 
 use esker_mutants::bug;
 
@@ -27,7 +27,7 @@ use crate::progress::Tracker;
 use crate::types::{ConfChange, LogIndex, Payload, Term, Time};
 
 impl<R: LogReader> Group<R> {
-    /// Appends a change of members if this peer leads and no other is pending.
+    /// Appends a membership change, if this peer is the leader and no other change is pending.
     ///
     /// # Errors
     /// See [`ProposeError`].
@@ -53,10 +53,10 @@ impl<R: LogReader> Group<R> {
         Ok(self.append_change(payload))
     }
 
-    /// Whether at least one new voter that is no witness has the data, or can get it from the log.
-    /// Otherwise a witness could be left that can give no snapshot to the others. A joint
-    /// configuration needs no check: it is left only by a majority that got the data from the old
-    /// voters.
+    /// Whether at least one non-witness voter of `next` has the data, or can catch up from the log.
+    /// Otherwise the only up-to-date voter could be a witness, which cannot send a snapshot to the
+    /// others. A joint configuration needs no check, because it ends only once a majority of the
+    /// new voters has received the data from the old voters.
     fn preserves_data(&self, next: &Configuration) -> bool {
         let first = self.log.first_index();
         let has = |peer, match_index: LogIndex| {
@@ -91,8 +91,8 @@ impl<R: LogReader> Group<R> {
     /// [`Group::applied`] afterwards. Returns the new configuration.
     ///
     /// # Errors
-    /// If the change does not fit the configuration, which then stays as it is. The leader that
-    /// proposed the change has checked that it fits.
+    /// If the change is not valid for the current configuration, which then stays unchanged. The
+    /// leader has validated the change before proposing it.
     pub fn apply_change(
         &mut self,
         now: Time,
@@ -109,13 +109,13 @@ impl<R: LogReader> Group<R> {
         Ok(self.configuration.clone())
     }
 
-    /// Reports that the driver skips the entry with a change, on every peer alike. Returns the
-    /// configuration, which stays as it is.
+    /// Reports that the driver is skipping a membership change entry, which it must do on every
+    /// peer. Returns the unchanged configuration.
     pub fn ignore_change(&mut self) -> Configuration {
         self.configuration.clone()
     }
 
-    /// Adapts a leader's records to the new members.
+    /// Updates a leader's progress trackers to match the new configuration.
     fn update_trackers(&mut self) {
         let (now, next) = (self.now, self.log.last_index().next());
         let (own, witness) = (self.me.peer, self.is_witness());
@@ -150,7 +150,7 @@ impl<R: LogReader> Group<R> {
         }
     }
 
-    /// Proposes the end of an applied joint configuration, if the leader is to end it by itself.
+    /// Proposes leaving an applied joint configuration, if it has `auto_leave` set.
     pub(super) fn leave_joint_if_due(&mut self) {
         let Role::Leader(leader) = &self.role else { return };
         let due = self.configuration.is_joint()
@@ -162,8 +162,7 @@ impl<R: LogReader> Group<R> {
     }
 
     /// Resigns, because this leader is no longer a voter. It sends its commit index to all peers,
-    /// transfers leadership to the voter with the furthest log, and steps down (dissertation
-    /// §4.2.2).
+    /// transfers leadership to the most up-to-date voter, and steps down (dissertation §4.2.2).
     fn resign(&mut self) {
         self.replicate();
         let Role::Leader(leader) = &mut self.role else { return };

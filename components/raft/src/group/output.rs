@@ -7,7 +7,7 @@ use crate::ready::{MAX_REPLY_READIES, Ready, ReadyNumber, RoleChange};
 use crate::snapshot::SnapshotMeta;
 use crate::types::{LogIndex, PeerId};
 
-/// Outputs since the last Ready. Boxed, because an idle group has none.
+/// The outputs since the last Ready. They are boxed because an idle group has none.
 #[derive(Debug, Default)]
 pub(super) struct Outbox(Option<Box<Pending>>);
 
@@ -40,8 +40,8 @@ impl Outbox {
         self.pending().after_persist.push(message);
     }
 
-    /// Sends an acknowledgement. Of several acknowledgements to one leader in one Ready only the
-    /// furthest is sent, so a burst of appends gets one reply.
+    /// Queues an acknowledgement. Consecutive acknowledgements to the same leader in one Ready are
+    /// merged into the highest, so a burst of appends gets a single reply.
     #[inline]
     pub fn acknowledge(&mut self, reply: Message) {
         let after_persist = &mut self.pending().after_persist;
@@ -75,7 +75,8 @@ impl Outbox {
         self.pending().log_failure = Some(failure);
     }
 
-    /// Counts the next Ready in `readies` if messages of it would wait for the disk, or drops those at the limit.
+    /// Bounds the replies that wait for the disk. If the next Ready has such replies, it is counted
+    /// in `readies`. Once `readies` is at the limit, the replies are dropped instead.
     fn limit_replies(&mut self, readies: &mut u8) {
         match &mut self.0 {
             Some(pending) if *readies == MAX_REPLY_READIES => pending.after_persist.clear(),
@@ -88,8 +89,8 @@ impl Outbox {
         self.0.as_ref().is_none_or(|pending| pending.is_empty())
     }
 
-    /// Moves everything into `ready`. With `keep`, keeps the capacity that `ready` had, because
-    /// more will soon follow.
+    /// Moves all outputs into `ready`. If `keep` is set, the outbox keeps the empty vectors of
+    /// `ready` for reuse, because more output is expected soon.
     fn drain_into(&mut self, ready: &mut Ready, keep: bool) {
         let Some(pending) = self.0.as_deref_mut() else { return };
         std::mem::swap(&mut ready.messages, &mut pending.messages);
@@ -142,16 +143,16 @@ fn accepted_in(body: &MessageBody) -> Option<(LogIndex, Stamp)> {
 }
 
 impl<R: LogReader> Group<R> {
-    /// The work to do now, if any. Allocates nothing if there is none. May be called again before
-    /// the last Ready is durable.
+    /// Returns the pending work, if there is any, and otherwise allocates nothing. It may be called
+    /// again before the previous Ready is durable.
     pub fn ready(&mut self) -> Option<Ready> {
         let mut ready = Ready::default();
         self.ready_into(&mut ready).then_some(ready)
     }
 
-    /// Like [`Group::ready`], but fills a Ready that was carried out. Its memory is used again,
-    /// because for small and frequent Readies allocation would cost more than the work itself.
-    /// Returns whether there is anything to do. If not, `ready` is empty.
+    /// Like [`Group::ready`], but refills a Ready that the driver has finished with. Reusing its
+    /// memory matters because, for small and frequent Readies, allocation would cost more than the
+    /// work itself. Returns whether there is any work. If not, `ready` is left empty.
     pub fn ready_into(&mut self, ready: &mut Ready) -> bool {
         if ready.number != ReadyNumber(0) {
             ready.clear();
@@ -202,8 +203,8 @@ impl<R: LogReader> Group<R> {
             ready.role = Some(role);
             self.reported_role = role;
         }
-        // The order of entries to append and a log to replace would be unclear within one Ready, so
-        // the snapshot waits for the next.
+        // A Ready never has both entries to append and a snapshot that replaces the log, because
+        // their order would be ambiguous. The snapshot waits for the next Ready.
         if let Some(installing) = &mut self.installing
             && !unwritten
         {

@@ -1,9 +1,10 @@
 //! Quiescence: an idle group sends no messages, and its leader keeps its lease.
 //!
-//! A leader whose log every live follower has asks them to quiesce. A follower that agrees
-//! *supports* the leader: it hears the leader whenever its node hears the leader's node. Until the
-//! leader wakes, it counts the acknowledged liveness heartbeats between the two nodes as replies of
-//! that follower. See `docs/design/quiescence.md`.
+//! An idle leader asks its followers to quiesce once every live follower has its whole log. A
+//! follower that agrees *supports* the leader: it treats every liveness heartbeat from the leader's
+//! node as a heartbeat from the leader. In turn, until the leader wakes, it treats the acknowledged
+//! liveness heartbeats between the two nodes as replies from that follower. See
+//! `docs/design/quiescence.md`.
 
 use std::time::Duration;
 
@@ -18,16 +19,17 @@ use crate::progress::Tracker;
 use crate::quorum::{self, Tally};
 use crate::types::{LogIndex, PeerId, Term, Time};
 
-/// The leader that this peer supports, and that may be quiescent. Support outlives changes of role
-/// and of term, because the leader counts on it until the leader knows better.
+/// The leader that this peer supports, and that may be quiescent. Support survives changes of role
+/// and of term, because the leader relies on it until it learns otherwise.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct SupportedLeader {
     leader: PeerId,
-    /// The term of that leader, which is not above this peer's.
+    /// The term of that leader. It never exceeds this peer's term.
     pub term: Term,
     /// This node's support for the leader's node.
     support: Support,
-    /// When the leader asked, by its own clock. What it sent later, it sent awake.
+    /// The time of the request to quiesce, by the leader's clock. A message that the leader sent
+    /// later proves that it has woken.
     since: Time,
 }
 
@@ -38,15 +40,16 @@ crate::impl_prefetch!(SupportedLeader);
 pub struct QuiescentLease {
     /// The support of the nodes whose voters support this leader.
     supports: Vec<Support>,
-    /// How many of them are a majority with the leader.
+    /// The number of supports that form a majority together with the leader.
     needed: usize,
-    /// How long a lease lasts from when a liveness heartbeat was sent.
+    /// The duration of the lease, counted from when a liveness heartbeat was sent.
     lease: Duration,
     liveness: SharedLiveness,
 }
 
 impl QuiescentLease {
-    /// A lease that lasts while `needed` of the supports are current. For Esker's own crates.
+    /// Creates a lease that is valid while `needed` of the supports are current. It is public only
+    /// for Esker's own crates.
     #[doc(hidden)]
     #[must_use]
     pub fn new(
@@ -55,7 +58,7 @@ impl QuiescentLease {
         lease: Duration,
         liveness: SharedLiveness,
     ) -> QuiescentLease {
-        // The order of the replies must not make it another lease.
+        // Sort the supports, so that equal leases compare equal whatever the order of the replies.
         supports.sort_unstable();
         QuiescentLease { supports, needed, lease, liveness }
     }
@@ -66,8 +69,8 @@ impl QuiescentLease {
         QuiescentLease { supports: Vec::new(), needed: 0, lease: Duration::ZERO, liveness }
     }
 
-    /// The end of the time in which the leader may serve reads from its own state, as the nodes
-    /// know it now.
+    /// The expiry of the lease according to the current state of store liveness. Until then the
+    /// leader may serve reads locally.
     #[must_use]
     pub fn lease_until(&self) -> Time {
         match self.quorum_acked_at() {
@@ -76,8 +79,8 @@ impl QuiescentLease {
         }
     }
 
-    /// When the newest liveness heartbeat was sent that a majority has replied to in its support epochs.
-    /// The end of time for a sole voter, which needs no reply.
+    /// The send time of the newest liveness heartbeat that a majority has acknowledged within its
+    /// support epochs. A sole voter needs no acknowledgement, so for it this is the maximum time.
     #[must_use]
     pub fn quorum_acked_at(&self) -> Option<Time> {
         if self.needed == 0 {
@@ -89,21 +92,23 @@ impl QuiescentLease {
         sent.get(self.needed - 1).copied()
     }
 
-    /// Whether the support that `counts` accepts is a majority with the leader.
+    /// Whether the supports for which `counts` returns true form a majority together with the
+    /// leader.
     #[must_use]
     pub fn has_majority(&self, counts: impl Fn(Support) -> bool) -> bool {
         self.supports.iter().filter(|support| counts(**support)).count() >= self.needed
     }
 
-    /// Whether this support counts for a lease at this time. That is the same for all groups of a
-    /// node.
+    /// Whether `support` is recent enough to back a lease at `now`. The result does not depend on
+    /// the group, so it holds for all groups on the node.
     #[must_use]
     pub fn is_current(&self, support: Support, now: Time) -> bool {
         self.liveness.last_acked(support).is_some_and(|sent| now < sent + self.lease)
     }
 
-    /// A majority of the support that `counts` accepts, which keeps the lease for as long as all of it
-    /// is [current](Self::is_current). `None` if there is too little.
+    /// Picks just enough of the supports for which `counts` returns true to form a majority, or
+    /// returns `None` if there are too few. The lease is valid for as long as all of them are
+    /// [current](Self::is_current).
     #[must_use]
     pub fn majority(&self, counts: impl Fn(Support) -> bool) -> Option<Vec<Support>> {
         let current = self.supports.iter().copied().filter(|support| counts(*support));
@@ -123,13 +128,14 @@ impl<R: LogReader> Group<R> {
         self.liveness = Some(liveness);
     }
 
-    /// The lease of this leader, while it is quiescent. As with [`Group::lease_until`], an earlier
-    /// result must not be used any more when the messages of the next Ready are sent.
+    /// The lease of this leader while it is quiescent. As with [`Group::lease_until`], the driver
+    /// must stop using an earlier result before it sends the messages of the next Ready.
     #[must_use]
     pub fn quiescent_lease(&self) -> Option<QuiescentLease> {
         let Role::Leader(leader) = &self.role else { return None };
         let quiesce = leader.quiesce.as_ref().filter(|quiesce| quiesce.is_complete)?;
-        // The lease's other conditions hold for as long as it is quiescent.
+        // The lease's other conditions cannot change while the leader is quiescent, so check them
+        // once here.
         self.lease_until()?;
         let voters = &self.configuration.voters;
         let supporters = quiesce.supports.iter().filter(|(peer, _)| voters.contains(peer));
@@ -138,7 +144,7 @@ impl<R: LogReader> Group<R> {
         Some(QuiescentLease::new(supports, needed, self.config.lease(), liveness))
     }
 
-    /// Whether this peer expects no message, and sends none.
+    /// Whether this peer is quiescent, so that it neither sends nor expects messages.
     #[must_use]
     pub fn is_quiescent(&self) -> bool {
         match &self.role {
@@ -148,15 +154,15 @@ impl<R: LogReader> Group<R> {
         }
     }
 
-    /// Moves this peer's clock to `now`, and polls store liveness, but acts on no deadline. After
-    /// that [`Group::progress`] is as of now, also for a quiescent leader.
+    /// Advances this peer's clock to `now` and polls store liveness, without acting on any
+    /// deadline. Afterwards [`Group::progress`] is up to date, even for a quiescent leader.
     pub fn advance_clock(&mut self, now: Time) {
         self.advance(now);
     }
 
-    /// Of a quiescent leader: the followers that do not support it, and those whose nodes have been
-    /// silent for an election timeout. [`Group::tick`] wakes the leader to ask them again. A driver
-    /// that knows that their nodes are down may defer that until they are back.
+    /// For a quiescent leader, returns the followers that do not support it or whose nodes have
+    /// been silent for an election timeout. [`Group::tick`] wakes the leader to ask them again. A
+    /// driver that knows that their nodes are down may defer the tick until they are back.
     #[must_use]
     pub fn followers_without_support(&self, now: Time) -> Vec<PeerId> {
         let Role::Leader(leader) = &self.role else { return Vec::new() };
@@ -172,9 +178,9 @@ impl<R: LogReader> Group<R> {
         others.filter(|peer| *peer != self.me.peer && !is_supporter(*peer)).collect()
     }
 
-    /// Tells a new leader that the node of a follower has been silent for an election timeout. The
-    /// leader quiesces without that follower, and does not send heartbeats for another election
-    /// timeout to find out the same.
+    /// Tells a new leader that a follower's node has already been silent for an election timeout.
+    /// The leader can then quiesce without that follower, instead of sending heartbeats for another
+    /// election timeout to discover the silence itself.
     pub fn mark_silent(&mut self, peer: PeerId) {
         let timeout = u64::try_from(self.config.election_timeout.as_nanos()).unwrap_or(u64::MAX);
         if let Role::Leader(leader) = &mut self.role
@@ -185,7 +191,8 @@ impl<R: LogReader> Group<R> {
         }
     }
 
-    /// Takes what store liveness has learned since the last input. Part of every input.
+    /// Updates this peer with what store liveness has learned since the last input. It runs as part
+    /// of every input.
     pub(super) fn poll_liveness(&mut self) {
         let Some(liveness) = &self.liveness else { return };
         if let Role::Leader(leader) = &mut self.role
@@ -211,8 +218,8 @@ impl<R: LogReader> Group<R> {
             SupportStatus::Withdrawn(heard) => {
                 self.supported = None;
                 self.in_lease_until = self.in_lease_until.max(heard + timeout);
-                // Counted from the last liveness heartbeat, so that the campaigns after the loss of
-                // a node are spread.
+                // Count the random timeout from the last liveness heartbeat, so that the campaigns
+                // after a node failure are spread out in time.
                 let deadline = self.election_deadline();
                 let deadline = heard + (deadline - self.now);
                 if let Role::Follower(follower) = &mut self.role {
@@ -222,7 +229,8 @@ impl<R: LogReader> Group<R> {
         }
     }
 
-    /// Whether this leader has nothing to do, and all that its live followers lack is to know it.
+    /// Whether this leader may quiesce: it has no pending work, and every live follower has its
+    /// whole log.
     fn may_quiesce(&self) -> bool {
         let Role::Leader(leader) = &self.role else { return false };
         let last = self.log.last_index();
@@ -246,8 +254,8 @@ impl<R: LogReader> Group<R> {
         self.now - last_ack < self.config.election_timeout
     }
 
-    /// The heartbeats of a leader that has nothing to do: they ask the followers to quiesce.
-    /// Returns whether this is such a leader.
+    /// If this leader may quiesce, asks its followers to do so, in place of the regular heartbeats.
+    /// Returns whether it asked.
     pub(super) fn request_quiesce(&mut self) -> bool {
         if !self.may_quiesce() {
             return false;
@@ -257,8 +265,9 @@ impl<R: LogReader> Group<R> {
         let node = self.liveness.as_ref().map_or(0, |liveness| liveness.node());
         let (group, from, term) = (self.me.group, self.me.peer, self.term);
         let Role::Leader(leader) = &mut self.role else { return false };
-        // A newer request voids the replies that are on their way. If they took longer than a heartbeat
-        // interval, the group would never quiesce. So a request is repeated until it has its replies.
+        // A new request invalidates the replies that are in flight. If replies took longer than a
+        // heartbeat interval, the group would then never quiesce. So the same request is repeated
+        // until its replies have arrived.
         let is_awaited = |quiesce: &QuiesceRound| {
             !quiesce.is_complete
                 && leader.trackers.iter().any(|(peer, tracker)| {
@@ -286,7 +295,7 @@ impl<R: LogReader> Group<R> {
         true
     }
 
-    /// Handles a leader's request to quiesce. It is a heartbeat, too.
+    /// Handles a leader's request to quiesce, which also serves as a heartbeat.
     pub(super) fn on_quiesce(
         &mut self,
         from: PeerId,
@@ -303,7 +312,7 @@ impl<R: LogReader> Group<R> {
         };
         let support = Support { node, epoch };
         let term = self.term;
-        // Where an older request comes late, the newer one counts.
+        // If an older request arrives late, keep the time of the newer one.
         let before = self
             .supported
             .take()
@@ -335,7 +344,8 @@ impl<R: LogReader> Group<R> {
         self.wake_for(from);
     }
 
-    /// Quiesces if every live follower supports this leader, and they are a majority with it.
+    /// Quiesces if every live follower supports this leader, and the supporters form a majority
+    /// together with it.
     fn quiesce_if_supported(&mut self) {
         if !self.may_quiesce() {
             return;
@@ -360,14 +370,15 @@ impl<R: LogReader> Group<R> {
         self.shrink();
     }
 
-    /// Wakes this leader, if it is quiescent. From now on only the followers' own replies count:
-    /// what this leader sends next ends their support.
+    /// Wakes this leader if it is quiescent. From now on only the followers' own replies count
+    /// towards the lease, because the leader's next message ends their support.
     pub(super) fn wake(&mut self) {
         let due = self.now + self.config.heartbeat_interval;
         let Role::Leader(leader) = &mut self.role else { return };
         if leader.is_quiescent() {
             leader.heartbeat_due = due;
-            // The last check of the quorum may be long ago, and would ask for a tick at once.
+            // Recompute the quorum deadline. The old one may have passed long ago, and would demand
+            // an immediate tick.
             let heard = leader.quorum_heard_at(&self.configuration, self.me.peer, self.now);
             leader.quorum_due = heard + self.config.election_timeout;
         }
@@ -380,8 +391,8 @@ impl<R: LogReader> Group<R> {
         leader.quiesce = None;
     }
 
-    /// Wakes this leader for a follower that is live and not quiescent, so that it expects to hear
-    /// more.
+    /// Wakes this leader if `follower` is live but not quiescent, because such a follower expects
+    /// heartbeats.
     pub(super) fn wake_for(&mut self, follower: PeerId) {
         if let Role::Leader(leader) = &self.role
             && let Some(quiesce) = leader.quiesce.as_ref().filter(|quiesce| quiesce.is_complete)
@@ -392,9 +403,9 @@ impl<R: LogReader> Group<R> {
         }
     }
 
-    /// Returns whether this leader stays quiescent. It wakes if its lease has too little support by
-    /// now, and to ask again those followers that were left out or have fallen silent: they may be
-    /// back and unable to campaign.
+    /// Returns whether this leader stays quiescent. It wakes if its lease no longer has enough
+    /// support. It also wakes to repeat its request to followers that were left out or have fallen
+    /// silent, because they may be back but unable to campaign.
     pub(super) fn stay_quiescent_or_wake(&mut self) -> bool {
         let (own, now) = (self.me.peer, self.now);
         let Role::Leader(leader) = &self.role else { return false };
@@ -416,8 +427,8 @@ impl<R: LogReader> Group<R> {
         false
     }
 
-    /// Ends the support for a leader that has woken, or does not lead its term any more, as it says
-    /// itself.
+    /// Ends this peer's support if `message` shows that the supported leader has woken or no longer
+    /// leads its term.
     pub(super) fn end_support_on(&mut self, message: &Message) {
         let Some(supported) = &self.supported else { return };
         if let MessageBody::PreVote { last_index, last_term, .. }
@@ -425,8 +436,8 @@ impl<R: LogReader> Group<R> {
             && *last_term >= supported.term
             && (*last_term, *last_index) > (self.log.last().1, self.log.last().0)
         {
-            // What this peer does not have came after the leader had woken, or was led by a later
-            // one.
+            // The candidate has entries that this peer lacks. They were appended after the leader
+            // woke, or by a later leader.
             self.supported = None;
             return;
         }
@@ -434,9 +445,10 @@ impl<R: LogReader> Group<R> {
             return;
         }
         let woke = match &message.body {
-            // This peer had all entries when its support began. A new one may have come at the very
-            // moment of the request, so that the times say nothing. If it removes the leader, no
-            // later message comes.
+            // This peer had the whole log when its support began, so a new entry proves that the
+            // leader woke. The send time cannot show that if the entry was proposed at the same
+            // instant as the request to quiesce. And if the entry removes the leader, no later
+            // message will come.
             MessageBody::Append { prev_index, entries, .. }
                 if prev_index.0.saturating_add(entries.len() as u64) > self.log.last_index().0 =>
             {
@@ -449,13 +461,13 @@ impl<R: LogReader> Group<R> {
                 bug!(EndSupportOnOldMessage, is_later = true);
                 message.term == supported.term && is_later
             }
-            // It has given up its lease for the rest of the term.
+            // A leader that sends TimeoutNow has given up its lease for the rest of the term.
             MessageBody::TimeoutNow => message.term == supported.term,
             _ => false,
         };
         let sender_term = match message.body {
-            // A leader asks for no votes, so it does not lead the term before the one that it asks
-            // for.
+            // A leader never asks for pre-votes, so the sender no longer leads the term before the
+            // requested one.
             MessageBody::PreVote { .. } => message.term,
             _ => message.sender_term(),
         };
@@ -464,7 +476,8 @@ impl<R: LogReader> Group<R> {
         }
     }
 
-    /// Ends the support for an earlier leader, because this peer follows a later one, or leads.
+    /// Ends the support for the leader of an earlier term. It is called when this peer follows a
+    /// newer leader or becomes leader itself.
     pub(super) fn end_support_of_older_term(&mut self) {
         self.supported = self.supported.take().filter(|supported| supported.term >= self.term);
     }

@@ -1,4 +1,4 @@
-//! ReadIndex on both sides; see [`crate::read`] for the idea.
+//! ReadIndex handling on leaders and followers. See [`crate::read`] for the protocol.
 
 use esker_mutants::bug;
 
@@ -12,13 +12,13 @@ use crate::read::{ReadError, Reader};
 use crate::types::{Identity, LogIndex, PeerId, Time};
 
 impl<R: LogReader> Group<R> {
-    /// Asks for the index that a linearizable read has to wait for. The index comes in
-    /// [`crate::Ready::reads`] under this `id`. If leadership is lost, the id comes in
+    /// Requests the index that a linearizable read must wait for. The index is returned in
+    /// [`crate::Ready::reads`] under `id`. If leadership is lost, the id is returned in
     /// [`crate::Ready::failed_reads`] instead. With [`crate::Config::check_quorum`], that happens
-    /// soon after replies stop.
+    /// soon after a quorum stops replying.
     ///
     /// # Errors
-    /// If there is no leader to ask, too many reads wait, or this peer is a witness.
+    /// If no leader is known, too many reads are pending, or this peer is a witness.
     pub fn read_index(&mut self, now: Time, id: u64) -> Result<(), ReadError> {
         self.advance(now);
         self.wake();
@@ -74,8 +74,9 @@ impl<R: LogReader> Group<R> {
         }
     }
 
-    /// Begins a round for the leader's waiting reads, or passes a follower's waiting reads on.
-    /// Called once per Ready, so that reads that came together share a round.
+    /// On a leader, starts a confirmation round for the waiting reads. On a follower, forwards them
+    /// to the leader. This is called once per Ready, so that reads that arrive together share a
+    /// round.
     pub(super) fn serve_reads(&mut self) {
         match &mut self.role {
             Role::Leader(leader) => {
@@ -128,7 +129,8 @@ impl<R: LogReader> Group<R> {
         reads.confirmed(confirmed, |reader, index| match reader {
             Reader::Local(id) => outbox.complete_read(id, index),
             Reader::Forwarded { peer, batch } => {
-                // The follower's read waits until the entry is applied there.
+                // The follower's read waits until the follower has applied this index, so announce
+                // the commit immediately.
                 if *announced < index {
                     (*announced, *replicate) = (index, true);
                 }

@@ -28,58 +28,59 @@ impl Prefetch for Role {
 #[derive(Debug)]
 pub(super) struct Follower {
     pub leader: Option<PeerId>,
-    /// When to campaign, unless a message from the leader comes.
+    /// The time at which this peer campaigns, unless it hears from the leader first.
     pub deadline: Time,
-    /// Reads passed on to the leader.
+    /// The reads that are forwarded to the leader.
     pub reads: ForwardedReads,
-    /// The leader transfers leadership to this peer, which has changes of members to apply before
-    /// it may campaign.
+    /// Whether the leader has sent this peer a TimeoutNow. The campaign waits until the peer has
+    /// applied all committed membership changes.
     pub asked_to_campaign: bool,
 }
 
 #[derive(Debug)]
 pub(super) struct Candidate {
-    /// Whether the candidate asks for pre-votes. It is then still in the term
-    /// before the one that it wants.
+    /// Whether this is a pre-vote round. If so, the candidate has not incremented its term yet.
     pub pre: bool,
-    /// Each peer's reply. There are few, so this is a list.
+    /// The reply of each peer. A list is enough, because there are few peers.
     pub votes: Vec<(PeerId, bool)>,
-    /// When to try again.
+    /// The time at which the campaign is retried.
     pub deadline: Time,
 }
 
 #[derive(Debug)]
 pub(super) struct Leader {
-    /// Every member, itself included.
+    /// The progress tracker of every member, including the leader itself.
     pub trackers: Vec<(PeerId, Tracker)>,
-    /// The index of the leader's first entry. It may count replicas for a
-    /// commit only from there on.
+    /// The index of the leader's first entry in its term. Only entries from this index on may be
+    /// committed by counting replicas.
     pub term_start: LogIndex,
-    /// When a leading witness steps down that has begun no transfer, and has brought no voter with
-    /// data further since.
+    /// The time at which a witness leader steps down if it has not started a transfer. It is
+    /// extended whenever a voter with data makes progress.
     pub transfer_by: Time,
-    /// A change of members may lie at this index or before. No other is
-    /// proposed until this index is applied.
+    /// The highest index that may hold a membership change. No other change is proposed until this
+    /// index is applied.
     pub pending_change: LogIndex,
-    /// Bytes of the leader's own proposals that are not committed.
+    /// The total size of the leader's own uncommitted proposals.
     pub uncommitted_bytes: usize,
-    /// Rounds of ReadIndex begun.
+    /// The number of ReadIndex rounds that this leader has started.
     pub round: u64,
     pub reads: ReadRounds,
     pub heartbeat_due: Time,
-    /// A follower's read may wait to hear how far the leader is, so the next heartbeat is not postponed.
+    /// Whether a follower's read may be waiting for the leader's commit index. If so, the next
+    /// heartbeat is not postponed.
     pub is_heartbeat_awaited: bool,
-    /// When the quorum's latest replies will be too old, if no more come.
+    /// The time at which the leader steps down, unless it hears from a quorum again.
     pub quorum_due: Time,
     pub transfer: Option<Box<Transfer>>,
-    /// Whether another peer was sent a TimeoutNow, which overrides every promise. That message may
-    /// arrive at any time, so there is no lease for the rest of this term.
+    /// Whether this leader has sent a TimeoutNow, which overrides the followers' promises. The
+    /// message may be delivered at any later time, so the leader has no lease for the rest of its
+    /// term.
     pub lease_void: bool,
-    /// The request to quiesce, if nothing was sent to the followers since.
+    /// The current request to quiesce. It is cleared when anything else is sent to the followers.
     pub quiesce: Option<Box<QuiesceRound>>,
-    /// Whether something may have to be sent to a peer.
+    /// Whether there may be something to send to a follower in the next Ready.
     pub replicate: bool,
-    /// Followers are told at once of commits up to this index.
+    /// Followers are notified immediately of commits up to this index.
     pub announced: LogIndex,
 }
 
@@ -98,11 +99,11 @@ pub(super) struct Transfer {
 /// A leader's request to quiesce, and the replies so far.
 #[derive(Debug)]
 pub(super) struct QuiesceRound {
-    /// When the request was first sent. Its repeats name the same time.
+    /// The time at which the request was first sent. Retransmissions carry this time too.
     pub at: Time,
     /// The followers that agreed, with the support of their nodes.
     pub supports: Vec<(PeerId, Support)>,
-    /// Enough have agreed, so the leader is quiescent.
+    /// Whether enough followers have agreed, so that the leader is quiescent.
     pub is_complete: bool,
 }
 
@@ -142,7 +143,8 @@ impl Leader {
         self.quiesce.as_ref().is_some_and(|quiesce| quiesce.is_complete)
     }
 
-    /// When a quorum was last heard from. The leader, which is `own`, counts as heard `now`.
+    /// The last time at which a quorum was heard from. The leader itself, `own`, counts as heard
+    /// from at `now`.
     pub fn quorum_heard_at(&self, members: &Configuration, own: PeerId, now: Time) -> Time {
         quorum::reached(members, |peer| {
             if peer == own { now } else { self.tracker(peer).map_or(Time(0), Tracker::last_ack) }

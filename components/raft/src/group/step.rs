@@ -13,11 +13,11 @@ use crate::log::LogReader;
 use crate::message::{Message, MessageBody, Stamp};
 use crate::types::{GroupId, Identity, LogIndex, PeerId, Term, Time};
 
-/// Why a message was refused. An error for a message that no correct peer sends means that data or
-/// a disk is corrupt somewhere.
+/// Why a message was rejected. If the message is one that no correct peer sends, then data or a
+/// disk is corrupt somewhere in the group.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum StepError {
-    /// Delivered to the wrong peer.
+    /// The message was delivered to the wrong peer.
     #[error("a message for peer {to} was given to peer {here}")]
     WrongRecipient {
         /// This peer.
@@ -25,23 +25,24 @@ pub enum StepError {
         /// The peer that the message was for.
         to: PeerId,
     },
-    /// Delivered to the wrong group, perhaps to a group of another cluster.
+    /// The message was delivered to the wrong group, perhaps to a group of another cluster.
     #[error("a message of group {group} was given to peer {here} of group {ours}")]
     WrongGroup {
         /// This peer.
         here: PeerId,
-        /// Its group.
+        /// This peer's group.
         ours: GroupId,
         /// The message's group.
         group: GroupId,
     },
-    /// A peer sends no message to itself.
+    /// The message names this peer as its sender, but a peer never sends a message to itself.
     #[error("peer {here} was given a message from itself")]
     FromItself {
         /// This peer.
         here: PeerId,
     },
-    /// Entries that are no continuation of each other, or of a future term.
+    /// The message is inconsistent. For example, its entries are not consecutive or belong to a
+    /// future term.
     #[error("peer {from} sent a malformed {what}")]
     Malformed {
         /// The sender.
@@ -49,19 +50,19 @@ pub enum StepError {
         /// The kind of message.
         what: &'static str,
     },
-    /// A number that no correct peer can have reached.
+    /// The message has a number that no correct peer can have reached.
     #[error("peer {from} sent the impossible {what} {value}")]
     OutOfRange {
         /// The sender.
         from: PeerId,
-        /// The kind of number.
+        /// The name of the number.
         what: &'static str,
-        /// Its value.
+        /// The value of the number.
         value: u64,
     },
-    /// This peer's disk has lost entries that the peer acknowledged, and perhaps more. The driver
-    /// must stop the peer. Otherwise it could go on voting, and the next leader would repair its
-    /// log without any notice of the loss.
+    /// This peer's disk has lost entries that the peer acknowledged, and perhaps other state. The
+    /// driver must stop the peer. Otherwise it could keep voting, and the next leader would repair
+    /// its log without the loss ever being noticed.
     #[error(
         "peer {here} acknowledged entries up to {commit} to leader {from}, but its log ends at \
          {last}: its disk has lost data; remove the peer and add a new one"
@@ -73,7 +74,7 @@ pub enum StepError {
         from: PeerId,
         /// The commit index that the leader sent.
         commit: LogIndex,
-        /// Where this log ends.
+        /// The last index of this peer's log.
         last: LogIndex,
     },
     /// Another peer's disk has lost entries that it acknowledged to this leader.
@@ -82,51 +83,52 @@ pub enum StepError {
          {acknowledged}: its disk has lost data; remove the peer and add a new one"
     )]
     PeerLostEntries {
-        /// The peer.
+        /// The peer that lost entries.
         from: PeerId,
         /// The index after which it refuses entries.
         prev: LogIndex,
         /// The last index that it acknowledged.
         acknowledged: LogIndex,
     },
-    /// Election safety is broken.
+    /// Two peers claim to lead the same term, which violates election safety.
     #[error("peer {from} claims to lead term {term}, but peer {leader} does")]
     TwoLeaders {
         /// The sender.
         from: PeerId,
-        /// The leader known before.
+        /// The leader that this peer already knew.
         leader: PeerId,
-        /// In this term.
+        /// The term that both claim.
         term: Term,
     },
-    /// State machine safety is broken.
+    /// The leader's log conflicts with an entry that this peer has committed, which violates state
+    /// machine safety.
     #[error("leader {from} has another entry at {index}, which peer {here} has committed")]
     CommittedConflict {
         /// This peer.
         here: PeerId,
         /// The leader.
         from: PeerId,
-        /// Where they differ.
+        /// The index at which the logs differ.
         index: LogIndex,
     },
-    /// An acknowledgement of entries that were never sent.
+    /// A peer acknowledged entries that were never sent.
     #[error("peer {from} acknowledges entry {index}, but the log ends at {last}")]
     ImpossibleAck {
         /// The sender.
         from: PeerId,
-        /// What it acknowledges.
+        /// The index that it acknowledged.
         index: LogIndex,
-        /// Where the leader's log ends.
+        /// The last index of the leader's log.
         last: LogIndex,
     },
 }
 
 impl<R: LogReader> Group<R> {
-    /// Takes a message from another peer.
+    /// Handles a message from another peer.
     ///
     /// # Errors
-    /// See [`StepError`]. A refused message has changed at most the term, the leader that this peer
-    /// follows, and the promise to that leader.
+    /// See [`StepError`]. A rejected message may have changed the term, the leader that this peer
+    /// follows, and the promise to that leader, but nothing else.
     pub fn step(&mut self, now: Time, message: Message) -> Result<(), StepError> {
         self.advance(now);
         let outcome = self.handle(message);
@@ -167,9 +169,9 @@ impl<R: LogReader> Group<R> {
             Ordering::Equal => true,
             Ordering::Greater => self.enter_term_of(&message),
         };
-        // Once committed, an entry stays committed, so a commit point from any peer counts. But the
-        // leader of our term need not have what a *later* term committed. Its correct appends would
-        // then look like contradictions.
+        // A committed entry stays committed, so a commit point from any peer is valid. But ignore
+        // one from a *later* term: the leader of our term may lack those entries, and its correct
+        // appends would then look like conflicts with committed entries.
         let is_of_known_term = sender <= self.term;
         bug!(LearnCommitFromLaterTerm, is_of_known_term = true);
         if let Some(commit) = known
@@ -180,9 +182,9 @@ impl<R: LogReader> Group<R> {
         if should_dispatch { self.dispatch(message) } else { Ok(()) }
     }
 
-    /// A message of an older term has no effect, but its sender may need a reply to learn that it
-    /// is behind. Otherwise a leader that was deposed without noticing would go on forever when no
-    /// follower is in its term any more.
+    /// Handles a message from an older term. It has no effect here, but its sender may need a reply
+    /// to learn that it is behind. Otherwise a leader that missed being deposed would keep leading
+    /// forever once no follower is left in its term.
     fn reply_to_older_term(&mut self, message: &Message) {
         let body = match message.body {
             MessageBody::Append { .. }
@@ -205,10 +207,10 @@ impl<R: LogReader> Group<R> {
     }
 
     /// Moves to the message's newer term if the message proves that this term has begun. Returns
-    /// whether the message is to be handled.
+    /// whether the message should be dispatched.
     fn enter_term_of(&mut self, message: &Message) -> bool {
         match message.body {
-            // These carry a term that may never come.
+            // Pre-votes carry a prospective term that may never begin.
             MessageBody::PreVote { .. } | MessageBody::PreVoteReply { granted: true, .. } => true,
             // A peer that merely cannot hear a live leader, or that was removed, must not depose
             // that leader, not even by raising the term (dissertation §4.2.3).
@@ -280,8 +282,8 @@ impl<R: LogReader> Group<R> {
                 self.on_read_index_reply(from, batch, index);
             }
             MessageBody::TransferRequest { target } => {
-                // The result is ignored: the peer that asked sees from a change of leader whether
-                // the request was granted.
+                // The result is ignored. The requester learns of success by observing the change of
+                // leader.
                 if matches!(self.role, Role::Leader(_)) {
                     let _ = self.transfer_leader(self.now, Some(target));
                 }

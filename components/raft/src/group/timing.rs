@@ -1,4 +1,4 @@
-//! The deadlines of a peer, which pass without any message.
+//! A peer's timers: the deadlines that expire without any message arriving.
 
 use super::Group;
 use super::role::Role;
@@ -44,8 +44,8 @@ impl<R: LogReader> Group<R> {
         }
     }
 
-    /// From when on [`Group::tick`] starts a campaign, if this peer may lead then. A driver of many
-    /// groups may withhold that tick, to bound the elections in flight.
+    /// The time from which [`Group::tick`] starts a campaign, if this peer is eligible then. A
+    /// driver of many groups may delay that tick to limit the number of concurrent elections.
     #[must_use]
     pub fn election_due(&self) -> Option<Time> {
         match &self.role {
@@ -68,14 +68,16 @@ impl<R: LogReader> Group<R> {
     }
 
     fn campaign_or_wait(&mut self) {
-        // With a disk that hangs, each campaign would only raise the term, and disturb those of the others.
+        // Do not campaign again while the previous vote is still being written. With a hung disk,
+        // each campaign would only raise the term and disrupt the campaigns of other peers.
         let is_writing_own_vote = self.vote == Some(self.me.peer) && !self.is_vote_durable();
         let deadline = if self.is_in_lease() {
             self.in_lease_until
         } else if self.is_electable() && !is_writing_own_vote {
             return self.start_campaign();
         } else {
-            // A change of members or a snapshot is being applied, or the vote written: try again soon.
+            // A membership change or a snapshot is being applied, or the vote is being written. Try
+            // again soon.
             self.now + self.config.heartbeat_interval
         };
         if let Role::Follower(follower) = &mut self.role {
@@ -97,14 +99,15 @@ impl<R: LogReader> Group<R> {
             leader.transfer = None;
         }
         if witness && leader.transfer.is_none() && self.now >= leader.transfer_by {
-            // This witness reaches no peer that it can bring up to date, or no peer took over. It
-            // steps down, so that a peer with the data gets a chance.
+            // This witness cannot reach any peer that it could bring up to date, or no peer took
+            // over. It steps down to give a peer with data a chance.
             return self.become_follower(self.term, None);
         }
         if self.now < leader.heartbeat_due {
             return;
         }
-        // Any message that a follower has replied to has done the work of a heartbeat.
+        // Any message that a follower has acknowledged counts as a heartbeat, so the next heartbeat
+        // can be postponed.
         let followers = leader.trackers.iter().filter(|(peer, _)| *peer != self.me.peer);
         let acked = followers.map(|(_, tracker)| tracker.acked_sent()).min();
         let (interval, is_awaited) =
@@ -119,8 +122,8 @@ impl<R: LogReader> Group<R> {
     }
 
     /// Steps down if no quorum was heard from for an election timeout. Clients then look for
-    /// another leader instead of waiting for one that can decide nothing (dissertation §6.2).
-    /// Returns whether this peer still leads.
+    /// another leader instead of waiting for one that cannot commit anything (dissertation §6.2).
+    /// Returns whether this peer is still the leader.
     fn check_quorum(&mut self) -> bool {
         let Role::Leader(leader) = &mut self.role else { return false };
         if !self.config.check_quorum || self.now < leader.quorum_due {

@@ -1,6 +1,6 @@
-//! Leadership transfer (dissertation §3.10). The leader takes no more proposals, brings the target
-//! up to date, gives up its lease, and sends the target a TimeoutNow, which makes it campaign at
-//! once.
+//! Leadership transfer (dissertation §3.10). The leader stops accepting proposals, brings the
+//! target up to date, gives up its lease, and sends the target a TimeoutNow, which makes it
+//! campaign immediately.
 
 use thiserror::Error;
 
@@ -10,7 +10,7 @@ use crate::log::LogReader;
 use crate::message::MessageBody;
 use crate::types::{PeerId, Time};
 
-/// Why leadership is not transferred.
+/// Why a leadership transfer was refused.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
 pub enum TransferError {
     /// There is no known leader that could transfer leadership.
@@ -19,7 +19,7 @@ pub enum TransferError {
         /// This peer.
         peer: PeerId,
     },
-    /// The target leads already.
+    /// The target is already the leader.
     #[error("peer {peer} leads already")]
     AlreadyLeader {
         /// The leader.
@@ -34,7 +34,7 @@ pub enum TransferError {
     /// Another transfer is in progress.
     #[error("leadership is being transferred to peer {target}")]
     InProgress {
-        /// The other target.
+        /// The target of that transfer.
         target: PeerId,
     },
     /// There is no other voter that can lead and was heard from recently.
@@ -43,9 +43,9 @@ pub enum TransferError {
 }
 
 impl<R: LogReader> Group<R> {
-    /// Transfers leadership to `to`, or to the best transferee. The transfer is aborted after an
-    /// election timeout. A follower passes the request on to the leader, and there `None` means the
-    /// follower itself. Returns the target.
+    /// Transfers leadership to `to`, or to the best candidate if `to` is `None`. The transfer is
+    /// aborted after an election timeout. A follower forwards the request to the leader, and on a
+    /// follower `None` means the follower itself. Returns the target.
     ///
     /// The lease ends with this call: see [`Group::lease_until`].
     ///
@@ -75,7 +75,8 @@ impl<R: LogReader> Group<R> {
             None => self.best_transferee(true).ok_or(TransferError::NoTarget)?,
         };
         self.begin_transfer(target)?;
-        // Not before: after an error the driver expects no change, and would set no timer.
+        // Wake only on success. After an error the driver expects no change, and would not set a
+        // timer.
         self.wake();
         Ok(target)
     }
@@ -154,8 +155,8 @@ impl<R: LogReader> Group<R> {
         }
     }
 
-    /// The voter with the furthest log among those that were heard from recently. If there is none,
-    /// and voters need not be `alive`, among all voters.
+    /// The most up-to-date voter among those that were heard from recently. If there is none and
+    /// `alive` is false, it considers all voters.
     pub(super) fn best_transferee(&self, alive: bool) -> Option<PeerId> {
         self.most_up_to_date(alive, |peer| self.configuration.voters.contains(&peer))
     }
