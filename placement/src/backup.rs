@@ -54,7 +54,9 @@ pub enum BackupError {
     FenceTooLarge,
     #[error("the restore has lost its fence: another run has finished it, or given it up")]
     NotMarked,
-    #[error("{MAX_MERGE_HOLDS} restores hold merges back, which is the limit: wait for one")]
+    #[error(
+        "{MAX_MERGE_HOLDS} restores are blocking merges, which is the limit: wait for one to finish"
+    )]
     TooManyHolds,
     #[error("timestamp {0} is not one that this cluster has issued")]
     NotIssued(u64),

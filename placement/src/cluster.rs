@@ -249,7 +249,7 @@ impl Cluster {
             view.should_shed_leaders(*store) && !view.relieves_full_disk(report, *store)
         };
         if let Some(store) = transferee.filter(should_shed_leaders) {
-            return Some(format!("store {store} is to get no leaders now"));
+            return Some(format!("store {store} cannot accept leaders now"));
         }
         operator.counts_on().into_iter().find_map(|store| {
             if view.health(store).must_be_left() {
@@ -410,7 +410,9 @@ impl Cluster {
                         self.operators.taken_over(displaced, id, now);
                     }
                 }
-                Err(refused) => debug!(region = %id, %refused, "split does not fit what is known"),
+                Err(refused) => {
+                    debug!(region = %id, %refused, "the reported split conflicts with the region map")
+                }
             }
         }
     }
@@ -501,7 +503,7 @@ mod tests {
         cluster.stores.heartbeat(StoreId(2), slow, now, 1).unwrap();
         assert_eq!(cluster.heartbeat(region, now, &mut || None), Ok(None));
         let ended = cluster.operators.last_finished(RegionId(1)).unwrap();
-        let why = "store 2 is to get no leaders now".to_owned();
+        let why = "store 2 cannot accept leaders now".to_owned();
         assert_eq!(ended.status, Status::Cancelled(why));
     }
 

@@ -29,9 +29,9 @@ const NO_END: &[u8] = b"\0";
 /// Why a put was refused.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum PutError {
-    #[error("a key of {size} bytes: a key has 1 to {MAX_KEY_BYTES}")]
+    #[error("the key has {size} bytes, but must have 1 to {MAX_KEY_BYTES}")]
     Key { size: usize },
-    #[error("a value of {size} bytes: at most {MAX_VALUE_BYTES} are kept")]
+    #[error("the value has {size} bytes, but the limit is {MAX_VALUE_BYTES}")]
     Value { size: usize },
     #[error(
         "the quota is exhausted: placement keeps {MAX_PAIRS} pairs with {MAX_BYTES} bytes; put data in the stores"

@@ -32,15 +32,15 @@ pub const MAX_HISTORY_CHANGES: usize = 256;
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum ConfigError {
     #[error(
-        "`{name}` is no name of a setting: it has 1 to {MAX_NAME_BYTES} bytes, and no `.` or `..` as a \
+        "`{name}` is not a valid setting name: use 1 to {MAX_NAME_BYTES} bytes, and no `.` or `..` as a \
          part"
     )]
     BadName { name: String },
-    #[error("a value of {size} bytes: at most {MAX_VALUE_BYTES} are kept")]
+    #[error("the value has {size} bytes, but the limit is {MAX_VALUE_BYTES}")]
     TooLarge { size: usize },
     #[error(
         "{count} changes with {bytes} bytes in one request: at most {MAX_CHANGES} with \
-         {MAX_CHANGED_BYTES} bytes are made together"
+         {MAX_CHANGED_BYTES} bytes are allowed"
     )]
     TooMany { count: usize, bytes: usize },
     #[error("the quota is exhausted: {MAX_ITEMS} settings with {MAX_BYTES} bytes are kept")]
@@ -51,7 +51,7 @@ pub enum ConfigError {
 /// settings again.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error(
-    "changes since revision {asked} are asked for, and those up to {forgotten} are forgotten: read the \
+    "changes since revision {asked} were requested, but those up to {forgotten} are no longer kept: read the \
      settings again"
 )]
 pub struct Forgotten {

@@ -19,11 +19,11 @@ pub const MAX_IDS_PER_REQUEST: u32 = 65_536;
 /// Why no ids were allocated.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum IdError {
-    #[error("{count} ids in one request: at most {MAX_IDS_PER_REQUEST} are given")]
+    #[error("{count} ids in one request: at most {MAX_IDS_PER_REQUEST} are allowed")]
     TooMany { count: u32 },
     #[error("the durable window of ids is used up; the next one is being written")]
     WindowExhausted,
-    #[error("the 64 bits of ids are used up")]
+    #[error("all 64-bit ids are used up")]
     SequenceExhausted,
 }
 

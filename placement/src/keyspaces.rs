@@ -50,12 +50,12 @@ pub enum KeyspaceError {
          id, without which the key space begins empty"
     )]
     IdNotSkipped { id: u64 },
-    #[error("`{name}` is no name: it has 1 to {MAX_NAME_CHARS} letters, digits, `-` and `_`")]
+    #[error("`{name}` is not a valid name: use 1 to {MAX_NAME_CHARS} letters, digits, `-` and `_`")]
     BadName { name: String },
     #[error("there are {MAX_KEYSPACES} key spaces already, which is the limit")]
     TooMany,
     #[error(
-        "all key spaces with their settings have more than {MAX_BYTES} bytes: remove settings that nobody needs"
+        "all key spaces with their settings have more than {MAX_BYTES} bytes: remove unneeded settings"
     )]
     Full,
     #[error(
@@ -77,7 +77,9 @@ pub enum KeyspaceError {
          and a value"
     )]
     BadSettings,
-    #[error("setting {setting} of key space {name} is not what the change was made for")]
+    #[error(
+        "setting {setting} of key space {name} does not have the value that the change expects"
+    )]
     Precondition { name: String, setting: String },
 }
 
@@ -465,10 +467,10 @@ mod tests {
         for (name, why) in [
             ("two", "exists already, with id 2"),
             (DEFAULT_NAME, "exists already, with id 0"),
-            ("", "is no name"),
-            ("a b", "is no name"),
-            ("käse", "is no name"),
-            (long.as_str(), "is no name"),
+            ("", "is not a valid name"),
+            ("a b", "is not a valid name"),
+            ("käse", "is not a valid name"),
+            (long.as_str(), "is not a valid name"),
         ] {
             let refused =
                 again.check_create(name, None, HashMap::new(), 8).unwrap_err().to_string();

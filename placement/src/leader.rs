@@ -74,7 +74,7 @@ pub type CommandStream = mpsc::Sender<Result<pdpb::RegionHeartbeatResponse, Stat
 pub enum LeaderError {
     #[error("this member does not lead the placement driver in term {term} any more")]
     Deposed { term: u64 },
-    #[error("the placement driver could not reserve more in time; ask again")]
+    #[error("the placement driver could not reserve more ids or timestamps in time; ask again")]
     Slow,
     #[error(transparent)]
     Ids(IdError),

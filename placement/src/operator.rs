@@ -47,7 +47,7 @@ const STALL_MS: u64 = 10_000;
 /// of a large replica would time out and restart forever.
 const COPY_BYTES_PER_MS: u64 = 4 << 10;
 /// The reason given when an operator is cancelled because its region's membership has changed.
-const MEMBERS_CHANGED_REASON: &str = "somebody else changed its members";
+const MEMBERS_CHANGED_REASON: &str = "its members were changed outside this operator";
 
 /// The purpose of an operator, which determines its limits and its timeout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

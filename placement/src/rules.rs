@@ -72,15 +72,15 @@ pub enum RuleError {
     #[error("the rule `{other}` has some of its keys: remove that first, or choose other bounds")]
     Overlaps { other: String },
     #[error(
-        "no store can have the label `{label}` as it asks for it, because it contradicts itself"
+        "no store can have the label `{label}` as required, because the conditions contradict each other"
     )]
     Contradiction { label: String },
     #[error("it asks for no voter with data: give it one to {MAX_OF_A_KIND}")]
     NoVoter,
-    #[error("it asks for {count} replicas of one kind: {MAX_OF_A_KIND} are possible")]
+    #[error("it asks for {count} replicas of one kind: the limit is {MAX_OF_A_KIND}")]
     TooMany { count: usize },
     #[error(
-        "{witnesses} of its {voters} voters would be witnesses, and one may be: ask for voters with data \
+        "{witnesses} of its {voters} voters would be witnesses, but only one is allowed: ask for voters with data \
          instead"
     )]
     ManyWitnesses { witnesses: usize, voters: usize },
@@ -354,7 +354,7 @@ mod tests {
             ),
             (
                 |rule| rule.parts[0].on = constraints("zone=a,zone!=a"),
-                "the label `zone` as it asks for it",
+                "the label `zone` as required",
             ),
         ];
         for (change, why) in cases {

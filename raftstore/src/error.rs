@@ -40,7 +40,7 @@ pub enum RequestError {
     IsWitness(RegionId),
     #[error("region {0} cannot confirm reads yet")]
     ReadIndexNotReady(RegionId),
-    #[error("region {0} does not know yet at which timestamps its last leader was read")]
+    #[error("region {0} does not yet know the highest timestamp that its previous leader served")]
     MaxTimestampNotSynced(RegionId),
     #[error("the replica of region {region} here can be read up to timestamp {}", safe_ts.0)]
     DataIsNotReady { region: RegionId, peer: PeerId, safe_ts: Timestamp },
@@ -60,7 +60,7 @@ pub enum RequestError {
     Merge { region: RegionId, reason: String },
     #[error("cannot transfer the leadership of region {region}: {reason}")]
     Transfer { region: RegionId, reason: String },
-    #[error("what was asked or told of region {region} cannot be: {reason}")]
+    #[error("a request or report about region {region} is invalid: {reason}")]
     Malformed { region: RegionId, reason: String },
     #[error("store {store} is stopping")]
     Stopped { store: StoreId, region: RegionId },

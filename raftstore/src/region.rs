@@ -35,7 +35,7 @@ pub fn configuration(region: &Region) -> Configuration {
 pub enum ChangeError {
     #[error("region {0} is in the middle of a membership change; try again when it is done")]
     Joint(RegionId),
-    #[error("no change asked for")]
+    #[error("no change was requested")]
     Empty,
     #[error("region {region} already has peer {peer} on store {store}")]
     StoreTaken { region: RegionId, store: StoreId, peer: PeerId },
@@ -58,7 +58,7 @@ pub enum ChangeError {
     )]
     HoldsNoData { region: RegionId, peer: PeerId },
     #[error(
-        "peer {peer} of region {region} holds data and becomes no witness: remove it, and add a new witness"
+        "peer {peer} of region {region} holds data and cannot become a witness: remove it, and add a new witness"
     )]
     HoldsData { region: RegionId, peer: PeerId },
     #[error(
@@ -66,11 +66,11 @@ pub enum ChangeError {
     )]
     DataBehind { region: RegionId, store: StoreId },
     #[error(
-        "region {region} could not decide before the new witness on store {store} responds: wait until more of its other voters do"
+        "region {region} would have no quorum until the new witness on store {store} responds: wait until more of its other voters do"
     )]
     NeedsNewWitness { region: RegionId, store: StoreId },
     #[error(
-        "region {0} would have several witnesses, and may have one: add a replica with data instead"
+        "region {0} would have several witnesses, but may have only one: add a replica with data instead"
     )]
     SecondWitness(RegionId),
     #[error(
@@ -342,8 +342,8 @@ mod tests {
         for (changes, expected) in [
             (&[AddVoter(location(3))][..], "is a witness and holds no data: remove it"),
             (&[AddLearner(location(3))][..], "is a witness and holds no data: remove it"),
-            (&[AddWitness(location(1))][..], "holds data and becomes no witness: remove it"),
-            (&[AddWitness(location(4))][..], "holds data and becomes no witness: remove it"),
+            (&[AddWitness(location(1))][..], "holds data and cannot become a witness: remove it"),
+            (&[AddWitness(location(4))][..], "holds data and cannot become a witness: remove it"),
             (&[AddWitness(location(3))][..], "already has that role"),
             (
                 &[AddWitness(location(5)), AddWitness(location(6))][..],

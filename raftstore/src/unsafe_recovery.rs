@@ -77,7 +77,7 @@ pub enum RecoverError {
     #[error("store {store} leads region {region}, which has its majority")]
     Led { region: RegionId, store: StoreId },
     #[error(
-        "region {0} has come no further within {within} s; look at the log of its store, and try \
+        "region {0} has made no progress within {within} s; look at the log of its store, and try \
          again",
         within = TIMEOUT.as_secs()
     )]
@@ -318,7 +318,7 @@ impl StoreHandle {
                 tracing::warn!(
                     region = %id, store = %self.store, last_term = %end.term,
                     last_index = %end.index,
-                    "an operator has the region go on without the majority of its replicas"
+                    "unsafe recovery forces the region to continue without the majority of its replicas"
                 );
                 told = next_term(&status);
                 self.local_raft_messages(vec![message]);

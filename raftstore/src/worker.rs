@@ -461,7 +461,7 @@ impl Worker {
                     for region in left {
                         tracing::info!(
                             region = %region.id, store = %self.shared.store,
-                            "a split that came late creates no replica here"
+                            "a split that was applied late creates no replica on this store"
                         );
                     }
                     for left in left {

@@ -176,7 +176,7 @@ async fn what_makes_no_sense_is_refused_in_one_line_and_what_hangs_can_be_cancel
     let cancelled = cluster.nodes.run(&words(format!("operator cancel {id}"))).await;
     assert!(cancelled.status.success(), "{cancelled:?}");
     let moving = moving.await.expect("it does not panic");
-    let said = format!("error: {refused} somebody has cancelled it\n");
+    let said = format!("error: {refused} a user cancelled it\n");
     assert_eq!((moving.status.code(), moving.errors), (Some(1), said));
     frozen.thaw().await;
     // What was begun leaves nothing behind.

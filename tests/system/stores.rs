@@ -46,7 +46,7 @@ async fn a_store_is_emptied_while_clients_write_and_its_address_is_free_afterwar
     assert_eq!((&gone["state"], &gone["regions"]), (&"tombstone".into(), &0.into()), "{gone}");
     let (status, log) = cluster.nodes[node].take_process().ended().await;
     assert!(status.success(), "{log}");
-    assert!(!log.contains("somebody still reads its data"), "{log}");
+    assert!(!log.contains("its data is still being read"), "{log}");
     load.acknowledges(SOME_WRITES).await;
     let outcome = load.stop().await;
     assert_eq!(outcome.errors, [""; 0], "an error reached a writer");
@@ -130,14 +130,14 @@ async fn replicas_are_where_rules_and_labels_say_and_what_cannot_be_is_refused()
         (
             format!("store drain {id}"),
             format!(
-                "store {id} stays as it is: its replica of region {region} could go nowhere: start \
+                "store {id} stays as it is: its replica of region {region} fits on no other store: start \
                  another store, or see `esker rule check`"
             ),
         ),
         (
             format!("store replace {id}"),
             format!(
-                "store {id} stays as it is: there is no empty store to take what it has: start a new \
+                "store {id} stays as it is: there is no empty store to take its replicas: start a new \
                  one first, or name another with --by"
             ),
         ),
@@ -155,8 +155,8 @@ async fn replicas_are_where_rules_and_labels_say_and_what_cannot_be_is_refused()
         ),
         (
             "rule set eu --voters 1:zone=a,zone!=a".to_owned(),
-            "the rule `eu` was not set: no store can have the label `zone` as it asks for it, because \
-             it contradicts itself"
+            "the rule `eu` was not set: no store can have the label `zone` as required, because \
+             the conditions contradict each other"
                 .to_owned(),
         ),
         (

@@ -36,7 +36,7 @@ pub enum DecodeError {
         known: u8,
     },
     /// The input ends too early.
-    #[error("the input ends within a field")]
+    #[error("the input ends in the middle of a field")]
     Truncated,
     /// A tag, flag or number has an invalid value.
     #[error("the field {field} has the impossible value {value}")]
@@ -47,7 +47,7 @@ pub enum DecodeError {
         value: u64,
     },
     /// Bytes follow the end of the encoding.
-    #[error("{0} bytes follow the end")]
+    #[error("the input has {0} trailing bytes")]
     Trailing(usize),
 }
 

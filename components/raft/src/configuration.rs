@@ -44,7 +44,7 @@ pub enum ConfigError {
     #[error("there is no joint configuration to leave")]
     NotJoint,
     /// The change has steps, but the configuration is already joint.
-    #[error("the configuration is joint already: leave it first")]
+    #[error("the configuration is already joint: leave it first")]
     AlreadyJoint,
     /// The change would leave no peer that can lead.
     #[error("the change would leave no voter that can lead")]
@@ -62,7 +62,7 @@ pub enum ConfigError {
     #[error("peer {0} is a witness and holds no data: remove it and add a new peer")]
     WitnessHasNoData(PeerId),
     /// Witnesses would be a majority. They could then commit an entry that no peer with data has.
-    #[error("{witnesses} of {voters} voters would be witnesses: they must be no majority")]
+    #[error("{witnesses} of {voters} voters would be witnesses: they must not be a majority")]
     WitnessMajority {
         /// The number of witnesses among the old voters or among the new voters.
         witnesses: usize,

@@ -35,7 +35,7 @@ pub enum ReadError {
         peer: PeerId,
     },
     /// Too many reads are waiting.
-    #[error("{MAX_PENDING_READS} reads are waiting at peer {peer} already")]
+    #[error("{MAX_PENDING_READS} reads are already waiting at peer {peer}")]
     TooMany {
         /// The peer.
         peer: PeerId,

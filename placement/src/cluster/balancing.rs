@@ -72,9 +72,9 @@ impl Cluster {
             let known = self.config.tuning.store(store);
             self.config.tuning.decide(store, StorePolicy { is_slow, ..known });
             if is_slow {
-                warn!(%store, "the store is slow, and leads no regions until it is well")
+                warn!(%store, "the store is slow, and leads no regions until it is healthy")
             } else {
-                info!(%store, "the store is well again, and may lead regions")
+                info!(%store, "the store is healthy again, and may lead regions")
             }
         }
     }
@@ -110,7 +110,7 @@ impl Cluster {
                 && (!removed.contains(&peer.store) || !health.is_live() && waits_for(peer))
         };
         let lost = report.region.peers.iter().find(is_lost)?;
-        Some(format!("the replica on store {} is to be replaced first", lost.store))
+        Some(format!("the replica on store {} must be replaced first", lost.store))
     }
 
     /// Scatters regions at a client's request. Returns the first commands, and the reasons why some
@@ -220,7 +220,7 @@ mod tests {
         cluster.put_store(lost, NOW);
         let command = cluster.heartbeat(region.clone(), NOW, &mut fresh).unwrap().unwrap();
         let ended = cluster.operators.last_finished(RegionId(1)).unwrap();
-        let said = "the replica on store 3 is to be replaced first";
+        let said = "the replica on store 3 must be replaced first";
         assert_eq!(ended.status, Status::Cancelled(said.to_owned()));
         // The new replica replaces the lost one, and store 2 keeps its own.
         let mut command = Some(command);
@@ -250,7 +250,7 @@ mod tests {
         assert_eq!(cluster.is_to_be_repaired(&region, NOW), None);
         cluster.stores.set_state(StoreId(2), StoreState::Tombstone, NOW);
         let said = cluster.is_to_be_repaired(&region, NOW);
-        assert_eq!(said.as_deref(), Some("the replica on store 2 is to be replaced first"));
+        assert_eq!(said.as_deref(), Some("the replica on store 2 must be replaced first"));
     }
 
     #[test]
@@ -305,7 +305,7 @@ mod tests {
         cluster.operators.admit(Operator::plan(&region, kind, why, vec![step], NOW)).unwrap();
         assert_eq!(cluster.is_to_be_repaired(&region, NOW.plus_millis(9_999)), None);
         let why = cluster.is_to_be_repaired(&region, NOW.plus_millis(10_000));
-        assert_eq!(why.as_deref(), Some("the replica on store 3 is to be replaced first"));
+        assert_eq!(why.as_deref(), Some("the replica on store 3 must be replaced first"));
     }
 
     #[test]
@@ -328,7 +328,7 @@ mod tests {
             let later = NOW.plus_millis(10_000);
             assert_eq!(cluster.is_to_be_repaired(&region, NOW.plus_millis(9_999)), None);
             let why = cluster.is_to_be_repaired(&region, later);
-            assert_eq!(why.as_deref(), Some("the replica on store 2 is to be replaced first"));
+            assert_eq!(why.as_deref(), Some("the replica on store 2 must be replaced first"));
             let mut copying = region.clone();
             copying.pending.push(new.peer);
             let goes_on = cluster.is_to_be_repaired(&copying, later).is_none();
@@ -380,7 +380,7 @@ mod tests {
         let after = |ms| cluster.is_to_be_repaired(&region().down(2, ms / 1_000).build(), later);
         assert_eq!(after(down_after - 1), None);
         let why = after(down_after);
-        assert_eq!(why.as_deref(), Some("the replica on store 2 is to be replaced first"));
+        assert_eq!(why.as_deref(), Some("the replica on store 2 must be replaced first"));
     }
 
     #[test]

@@ -11,7 +11,7 @@ use crate::schedule::moves::{self, MoveError};
 /// for this long, because the response may have been lost.
 const RETRY_WINDOW_MS: u64 = 10_000;
 /// The reason given for an operator that a user has cancelled.
-const CANCELLED: &str = "somebody has cancelled it";
+const CANCELLED: &str = "a user cancelled it";
 
 /// A user's request to change a region's replicas.
 #[derive(Clone, Debug)]
@@ -42,7 +42,7 @@ pub enum CancelError {
     #[error("region {region} has no operator: `esker operator list` shows those that run")]
     Idle { region: RegionId },
     #[error(
-        "the stores are merging region {region} into another already: that is over in a few seconds"
+        "the stores are already merging region {region} into another, which takes a few seconds"
     )]
     Merging { region: RegionId },
 }

@@ -58,12 +58,12 @@ async fn restore(leader_state: &LeaderState) {
         // before its term began.
         match leader_state.state.scan_stale(records::prefix(page)).await {
             Ok(pairs) => count += restore_page(leader_state, pairs),
-            Err(error) => debug!(%error, page, "records of regions could not be read"),
+            Err(error) => debug!(%error, page, "region records could not be read"),
         }
         page += 1;
         tokio::task::yield_now().await;
     }
-    info!(regions = count, "read what earlier leaders of placement knew");
+    info!(regions = count, "loaded the region records of earlier placement leaders");
 }
 
 /// Loads a page of records, and wakes the lookups that wait for one of them.
@@ -99,7 +99,7 @@ async fn save(leader_state: &LeaderState) {
     };
     let writes = unsaved.iter().map(write).collect();
     if let Err(error) = leader_state.state.write(writes, leader_state.term).await {
-        debug!(%error, regions = unsaved.len(), "records of regions are to be written again");
+        debug!(%error, regions = unsaved.len(), "region records will be written again");
         let mut cluster = leader_state.cluster.write();
         for (id, _) in unsaved {
             cluster.region_cache.mark_dirty(id);

@@ -86,7 +86,7 @@ pub(crate) async fn run(shared: Arc<Shared>) -> Result<(), CorruptState> {
                     serve_term(&shared, &leader_state, &mut leadership, seen).await;
                     shared.leader_state.send_replace(None);
                     leader_state.end();
-                    info!(term = seen.term, "placement leads no more");
+                    info!(term = seen.term, "this placement member is no longer the leader");
                     // If the leader term ended although this member still leads, begin another.
                     if *leadership.borrow() == seen {
                         tokio::time::sleep(RETRY_DELAY).await;
@@ -372,7 +372,7 @@ async fn watch_clock(shared: &Shared, leader_state: &LeaderState) -> Infallible 
                 times,
                 seconds,
                 "the clock of this placement member is ahead of those of most others, and \
-                 timestamps do not follow it: set it right"
+                 timestamps do not follow it: correct the clock"
             );
         }
         tokio::time::sleep(CLOCK_RECHECK_INTERVAL).await;

@@ -34,7 +34,7 @@ pub struct Site {
 pub enum SiteError {
     #[error("the location label `{label}` is given twice")]
     Twice { label: String },
-    #[error("{count} location labels are given, and {MAX_LOCATION_LABELS} are possible")]
+    #[error("{count} location labels are given, but the limit is {MAX_LOCATION_LABELS}")]
     TooMany { count: usize },
     #[error("a location label is empty")]
     Empty,

@@ -197,13 +197,13 @@ pub enum PutStoreError {
     )]
     DuplicateAddress { id: StoreId, address: String, holder: StoreId },
     #[error(
-        "address {address} belongs to store {holder}, which was heard of {silent_ms} ms ago; \
+        "address {address} belongs to store {holder}, which was heard from {silent_ms} ms ago; \
          stop it, and try again when it has been silent for {} s", REPLACED_AFTER_MS / 1_000
     )]
     StillAlive { address: String, holder: StoreId, silent_ms: u64 },
     #[error(
-        "address {address} belongs to store {holder}, the only one of the cluster: nobody else has \
-         its data; put its data directory back, or found a new cluster"
+        "address {address} belongs to store {holder}, the only one of the cluster: no other store has \
+         its data; put its data directory back, or bootstrap a new cluster"
     )]
     OnlyStore { address: String, holder: StoreId },
     #[error(
@@ -214,8 +214,8 @@ pub enum PutStoreError {
     )]
     OlderCopy { id: StoreId, now: StoreStamp, last: StoreStamp },
     #[error(
-        "store {id} was started again since this process was, from a copy of its data directory: \
-         one of the two must not go on, and the later one does"
+        "store {id} was started again, from a copy of its data directory, after this process started: \
+         only one of the two may run, and the later one takes over"
     )]
     OtherStart { id: StoreId },
     #[error("store {id} gives no address")]

@@ -36,7 +36,7 @@ pub enum AdmissionError {
     #[error("store {store} has {limit} {what} already, which is its limit")]
     StoreLimit { store: StoreId, limit: usize, what: &'static str },
     #[error(
-        "store {store} has copied as much as it may for now: the next replica may follow in {} s",
+        "store {store} has reached its copy rate limit: the next replica may follow in {} s",
         .wait_ms.div_ceil(1_000)
     )]
     Rate { store: StoreId, wait_ms: u64 },

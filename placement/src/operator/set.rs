@@ -384,7 +384,7 @@ mod tests {
             set.admit(Operator::plan(
                 &before,
                 OperatorKind::Replica,
-                "a learner that nobody needs".to_owned(),
+                "it has an unneeded learner".to_owned(),
                 vec![Step::Remove(location(1, 4))],
                 Time::from_millis(0),
             ))

@@ -96,7 +96,7 @@ pub enum LayerError {
     #[error("they ask for {count} leaders for the keys from {key} on, and a region has one")]
     Leaders { key: String, count: usize },
     #[error(
-        "those for the keys from {key} on ask for followers, and do not say in one way where the leader is to be: \
+        "those for the keys from {key} on ask for followers, and do not agree on where the leader belongs: \
          have one rule for the leader"
     )]
     Followers { key: String },

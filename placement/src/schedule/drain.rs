@@ -44,22 +44,22 @@ pub struct DrainPlan {
 pub enum LeaveError {
     #[error("there is no such store: `esker store list` shows those that exist")]
     Unknown,
-    #[error("it has left the cluster, and its id never comes back")]
+    #[error("it has left the cluster, and its id is never reused")]
     Gone,
-    #[error("no other store works, so nothing could take what it has: start another one first")]
+    #[error("no other store is available to take its replicas: start another one first")]
     LastStore,
     #[error(
-        "it does not respond: start it, or have what it has made anew from the other replicas with `esker \
+        "it does not respond: start it, or rebuild its data from the other replicas with `esker \
          store remove {store}`"
     )]
     Silent { store: StoreId, is_passing: bool },
     #[error(
-        "its replica of region {region} could go nowhere: start another store, or see `esker rule check`"
+        "its replica of region {region} fits on no other store: start another store, or see `esker rule check`"
     )]
     Stranded { region: RegionId },
     #[error(
-        "it was heard of {silent_ms} ms ago: stop it, and try again when it has been silent for 10 s, or \
-         have it emptied with `esker store drain {store}`"
+        "it was heard from {silent_ms} ms ago: stop it, and try again when it has been silent for 10 s, or \
+         drain it with `esker store drain {store}`"
     )]
     Lives { store: StoreId, silent_ms: u64 },
     #[error(
@@ -73,13 +73,13 @@ pub enum LeaveError {
     )]
     Unheard,
     #[error(
-        "there is no empty store to take what it has: start a new one first, or name another with --by"
+        "there is no empty store to take its replicas: start a new one first, or name another with --by"
     )]
     NoSuccessor,
-    #[error("several stores are empty: name the one that is to take what it has with --by")]
+    #[error("several stores are empty: name the one that should take its replicas with --by")]
     ManySuccessors,
     #[error(
-        "store {successor} cannot take what it has: it is not there, does not respond or is to leave"
+        "store {successor} cannot take its replicas: it does not exist, does not respond or is being drained"
     )]
     BadSuccessor { successor: StoreId },
 }

@@ -23,7 +23,7 @@ pub fn leaders(view: &View<'_>, flows: &Flows) -> Vec<Operator> {
     evict(view, flows, |store| {
         let policy = view.config.tuning.store(store.descriptor.id);
         match (policy.leads_nothing, store.stats.is_full()) {
-            (true, _) => Some("is to lead nothing"),
+            (true, _) => Some("must not lead any region"),
             (false, true) => Some("has a full disk"),
             (false, false) => (policy.leader_weight == 0).then_some("has a leader weight of 0"),
         }
@@ -139,7 +139,7 @@ mod tests {
         assert_eq!(evicted(usual(), StoreStats::default(), two()), nothing);
         assert_eq!(evicted(usual(), full, two()), moved("has a full disk"));
         let asked = StorePolicy { leads_nothing: true, ..usual() };
-        assert_eq!(evicted(asked, StoreStats::default(), two()), moved("is to lead nothing"));
+        assert_eq!(evicted(asked, StoreStats::default(), two()), moved("must not lead any region"));
         let slow = StorePolicy { is_slow: true, ..usual() };
         assert_eq!(evicted(slow, StoreStats::default(), two()), moved("is slow"));
         // No other replica can lead this region.

@@ -132,7 +132,7 @@ fn spread_reads(round: &mut Round<'_>, goal: &Goal, fresh: &mut dyn FnMut() -> O
             continue;
         }
         spent[from] = true;
-        let why = "is too busy, and one region has much of that";
+        let why = "is too busy, largely because of one region";
         split_by_load(round, from, busiest.first().copied(), waits, measure, why);
     }
 }
@@ -161,7 +161,7 @@ fn spread_writes(round: &mut Round<'_>, goal: &Goal, fresh: &mut dyn FnMut() -> 
             continue;
         }
         spent[from] = true;
-        let why = "is written too much, and one region has much of that";
+        let why = "has too many writes, largely because of one region";
         split_by_load(round, from, busiest.first().copied(), waits, measure, why);
     }
 }
@@ -377,7 +377,7 @@ mod tests {
     #[test]
     fn a_region_that_is_too_much_for_any_store_is_to_be_split_and_moves_nothing() {
         let mut scene = Scene::new(3, led(&[(1, 40_000), (1, 300), (1, 200), (2, 100), (3, 100)]));
-        let split = "region 1: store 1 is too busy, and one region has much of that: \
+        let split = "region 1: store 1 is too busy, largely because of one region: \
                    split it by load";
         assert_eq!(described(&scene), split);
         // The split fails, and is not requested again until the retry delay has passed.

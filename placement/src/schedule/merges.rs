@@ -31,7 +31,7 @@ pub enum MergeError {
     Unknown { region: RegionId },
     #[error("they are not neighbours")]
     NotNeighbours,
-    #[error("the bound between them stays for ever, because clients rely on it")]
+    #[error("the boundary between them is permanent, because clients rely on it")]
     FixedBound,
     #[error("a rule begins or ends between them: see `esker rule list`")]
     OtherRule,
@@ -41,7 +41,7 @@ pub enum MergeError {
     TooLarge { together: u64, limit: u64 },
     #[error("the replica of region {region} on store {store} is down or not caught up")]
     ReplicaAway { region: RegionId, store: StoreId },
-    #[error("region {region} is to get or to lose a replica first")]
+    #[error("region {region} must gain or lose a replica first")]
     Incomplete { region: RegionId },
     #[error("they do not have the same number of replicas and of witnesses")]
     OtherReplicas,
@@ -53,7 +53,7 @@ pub enum MergeError {
     ManyWitnesses { region: RegionId },
     #[error("region {region} has no other replica that could lead it while its leader moves")]
     NoOtherLeader { region: RegionId },
-    #[error("placement has no id at hand for a new replica")]
+    #[error("placement has no id available for a new replica")]
     NoId,
     #[error(transparent)]
     NotAdmitted(#[from] AdmissionError),
@@ -241,10 +241,10 @@ pub fn obstacle(view: &View<'_>, operator: &Operator) -> Option<String> {
         return Some(format!("region {into} is not known any more"));
     };
     if bound_between(&report.region, &target.region).is_none() {
-        return Some(format!("region {into} is no neighbour any more"));
+        return Some(format!("region {into} is no longer a neighbour"));
     }
     if !view.is_whole(target) {
-        return Some(format!("region {into} is to get or to lose a replica first"));
+        return Some(format!("region {into} must gain or lose a replica first"));
     }
     let is_apart = report.leader.store != target.leader.store
         || only_in(&target.region, &report.region).next().is_some();

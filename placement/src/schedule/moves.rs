@@ -65,7 +65,9 @@ pub enum MoveError {
          may be: add other voters first"
     )]
     WitnessMajority { witnesses: usize, voters: usize },
-    #[error("it would have several witnesses, and may have one: add a voter with data instead")]
+    #[error(
+        "it would have several witnesses, but may have only one: add a voter with data instead"
+    )]
     SecondWitness,
     #[error(
         "only {responsive} of {voters} voters would respond, and it needs a majority: start the stores \
@@ -80,7 +82,7 @@ pub enum MoveError {
     )]
     TooFewLeft { left: usize, wanted: usize },
     #[error(
-        "the voters that respond would be no majority beside a new witness: add voters, or start the \
+        "the voters that respond would not be a majority without the new witness: add voters, or start the \
          stores that are down, first"
     )]
     WitnessNeeded,
@@ -104,11 +106,11 @@ pub enum MoveError {
     #[error("it would have more than {MAX_PEERS} replicas for a while: change fewer at once")]
     TooMany,
     #[error(
-        "the numbers of replicas of too many regions were chosen by hand: reset some with `esker \
+        "too many regions have a manually chosen replica count: reset some with `esker \
          region scatter --reset`"
     )]
     TooManyChosen,
-    #[error("placement has no id at hand for a new replica; try again")]
+    #[error("placement has no id available for a new replica; try again")]
     NoId,
     #[error(transparent)]
     NotAdmitted(#[from] AdmissionError),

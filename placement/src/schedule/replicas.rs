@@ -397,7 +397,7 @@ impl<'a> Replicas<'a> {
             |learner: &&Replica| (self.lying(learner).0, !learner.is_caught_up, learner.peer.id);
         let least = self.learners.iter().max_by_key(worth)?;
         let steps = vec![Step::Remove(location(&least.peer))];
-        Some(operator(self.view, self.report, "a learner that nobody needs", steps))
+        Some(operator(self.view, self.report, "it has an unneeded learner", steps))
     }
 
     /// The kind of replica that is missing, or of which one must be replaced.

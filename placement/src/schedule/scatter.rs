@@ -110,7 +110,7 @@ pub enum ScatterError {
     Unknown { region: RegionId },
     #[error("region {region} has an operator already")]
     Busy { region: RegionId },
-    #[error("region {region} is to get or to lose a replica first")]
+    #[error("region {region} must gain or lose a replica first")]
     Incomplete { region: RegionId },
     #[error("region {region} is not spread: {why}")]
     Refused { region: RegionId, why: MoveError },

@@ -35,11 +35,11 @@ pub const MAX_USED_UP_MS: u64 = 1_000;
 /// Why no timestamp was allocated.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum TimestampError {
-    #[error("{count} timestamps in one request: at most {LOGICAL_LIMIT} are given")]
+    #[error("{count} timestamps in one request: at most {LOGICAL_LIMIT} are allowed")]
     TooMany { count: u32 },
     #[error("the durable window of timestamps is used up; the next one is being written")]
     WindowExhausted,
-    #[error("all timestamps of the next {MAX_USED_UP_MS} ms are given")]
+    #[error("all timestamps of the next {MAX_USED_UP_MS} ms are used up")]
     TimeExhausted,
 }
 

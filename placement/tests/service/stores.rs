@@ -35,7 +35,7 @@ async fn a_store_that_was_drained_is_told_to_go_and_its_address_is_free() {
     let (_reports, _commands) = report(&mut pd, &region_message(2, &[(3, 1)], 1)).await;
     assert_eq!(error_of(&pd.region_of(b"a").await.header), None);
     let refused = drain(&mut pd, 1).await;
-    assert!(refused.starts_with("no other store works"), "{refused}");
+    assert!(refused.starts_with("no other store is available"), "{refused}");
 
     let second = pd.alloc(1).await;
     assert_eq!(pd.put_store(store_message(second)).await, None);
@@ -44,7 +44,7 @@ async fn a_store_that_was_drained_is_told_to_go_and_its_address_is_free() {
         assert_eq!(drain(&mut pd, second).await, "");
     }
     let refused = drain(&mut pd, 1).await;
-    assert!(refused.starts_with("no other store works"), "{refused}");
+    assert!(refused.starts_with("no other store is available"), "{refused}");
     let (kind, _) = loop {
         clock.advance_moment(1);
         match heartbeat(&mut pd, second).await {

@@ -49,7 +49,7 @@ impl Applier {
             Body::Merge(step) => self.apply_merge(progress, at, epoch, step, waiters, outcome),
             Body::ChangePeers(_) | Body::Write(_) => Err(StoreError::Corrupt {
                 what: format!("entry {} of region {id}", at.index),
-                why: "it holds no command that an entry of its kind may hold".into(),
+                why: "its command is not valid for an entry of its kind".into(),
             }),
         }
     }

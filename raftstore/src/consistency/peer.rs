@@ -127,7 +127,7 @@ impl Peer {
             .increment(1);
             tracing::error!(
                 region = %self.id, %store, %peer, index = %sum.applied,
-                "the data of this replica is corrupt: it differs from what most of the others hold"
+                "the data of this replica is corrupt: it differs from the majority of the replicas"
             );
         }
         self.check = Some(check);

@@ -132,7 +132,7 @@ impl Applier {
         let (Some(here), Some(_), Some(applied)) = (here, merge, applied) else {
             return Err(StoreError::Corrupt {
                 what: format!("region {}", descriptor.id),
-                why: format!("it takes over region {id}, which is not all here"),
+                why: format!("it takes over region {id}, which is incomplete on this store"),
             });
         };
         state::put_region(&mut self.batch, descriptor.id, &RegionState::Normal(descriptor.clone()));

@@ -91,11 +91,11 @@ impl Peer {
         let refused = if self.merging.is_some() || self.writes.is_splitting() {
             "it is being merged or split already; try again"
         } else if shared.ranges.is_merging(into) {
-            "that one is being merged itself; try again"
+            "the target is being merged itself; try again"
         } else if self.check.as_ref().is_some_and(|check| check.is_open()) {
             "its replicas are being compared, or one is corrupt; try again"
         } else if !are_neighbours(&self.descriptor, &target) {
-            "they are no neighbours"
+            "they are not neighbours"
         } else if !is_same(|_| true) {
             "their replicas are on different stores"
         } else if !is_same(|peer| peer.witness) {

@@ -103,7 +103,7 @@ impl Peer {
             progress.any(|(other, progress)| other == peer && progress.match_index < last)
         };
         if to.is_some_and(|to| self.health.paused_followers().contains(&to) && lacks_some(to)) {
-            return refused("the disk there is full, and what it lacks is not sent".into());
+            return refused("the disk there is full, so replication to it is paused".into());
         }
         if to.is_some_and(|to| self.group.configuration().is_witness(to)) {
             return refused("the replica there is a witness, which holds no data".into());

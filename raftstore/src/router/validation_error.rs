@@ -11,7 +11,7 @@ pub enum ValidationError {
     Missing(&'static str),
     #[error("its {what} cannot be {value}")]
     Impossible { what: &'static str, value: u64 },
-    #[error("a key or value of {size} bytes is in it, and {limit} are possible")]
+    #[error("it has a key or value of {size} bytes, but the limit is {limit}")]
     TooLarge { size: usize, limit: usize },
     #[error("its snapshot: {0}")]
     Snapshot(String),
@@ -39,7 +39,7 @@ pub enum ValidationError {
     NotAMember(PeerId),
     #[error("its keys are not in the region")]
     OutsideOfRegion,
-    #[error("too many regions wait here to be filled")]
+    #[error("too many regions on this store are waiting for a snapshot")]
     TooManyEmpty,
     #[error(
         "store {store} receives {limit} snapshots at the same time, whatever `store-incoming-replicas` says, and this \

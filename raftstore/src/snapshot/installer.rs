@@ -235,7 +235,9 @@ impl Installer {
             if is_here && state::merge(&self.kv, source)?.is_none_or(|merge| merge.into != target) {
                 return Err(StoreError::Corrupt {
                     what: format!("region {source}"),
-                    why: format!("it goes on, and a snapshot of region {target} has its keys"),
+                    why: format!(
+                        "it still exists, but a snapshot of region {target} covers its keys"
+                    ),
                 });
             }
         }

@@ -45,7 +45,7 @@ pub struct SnapshotBlock {
 pub enum SourceError {
     /// The snapshot was cancelled: its receiver is no longer a member, this store no longer leads
     /// the region, or the log after the snapshot has been truncated.
-    #[error("nobody waits for it any more")]
+    #[error("its receiver is no longer waiting for it")]
     Unwanted,
     #[error(transparent)]
     Store(#[from] StoreError),

@@ -159,7 +159,7 @@ fn catch_up(
             Some(RegionState::Normal(region)) => region,
             // The record's peer has left, and its changes are durable.
             Some(RegionState::Tombstone { .. }) => return Ok(()),
-            None => return Err(corrupt("the journal has it, and the data has not".into())),
+            None => return Err(corrupt("it is in the journal but not in the data".into())),
         };
         let applied = state::applied(kv, id)?
             .ok_or_else(|| corrupt("it has data but no applied index".into()))?;

@@ -249,7 +249,7 @@ impl RunningStore {
         let began = Instant::now();
         while kv.holders() > 1 || log.holders() > 1 {
             if began.elapsed() > RELEASE_TIMEOUT {
-                tracing::warn!("store {store} is stopped, but somebody still reads its data");
+                tracing::warn!("store {store} is stopped, but its data is still being read");
                 return;
             }
             std::thread::sleep(POLL_INTERVAL);

@@ -570,7 +570,7 @@ fn a_merge_that_cannot_be_is_refused_with_its_reason() {
         response.try_recv().unwrap().unwrap_err().to_string()
     };
     let reason = refused(&mut pair.cluster, pair.source, far);
-    assert!(reason.contains("no neighbours"), "{reason}");
+    assert!(reason.contains("not neighbours"), "{reason}");
     let reason = refused(&mut pair.cluster, pair.source, RegionId(99));
     assert!(reason.contains("no replica"), "{reason}");
     let near = parts[0].id;

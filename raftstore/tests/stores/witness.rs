@@ -226,7 +226,7 @@ fn a_change_that_could_leave_a_majority_without_data_is_refused_with_its_reason(
     let change = |change| Admin::ChangePeers(vec![change]);
     let (second, witness) = (location(&cluster, 1, 2), location(&cluster, 1, 3));
     let why = refusal(&mut cluster, 1, change(PeerChange::AddWitness(second)));
-    assert!(why.contains("holds data and becomes no witness"), "{why}");
+    assert!(why.contains("holds data and cannot become a witness"), "{why}");
     let why = refusal(&mut cluster, 1, change(PeerChange::AddLearner(witness)));
     assert!(why.contains("is a witness and holds no data"), "{why}");
     leave_behind(&mut cluster);
@@ -248,7 +248,7 @@ fn a_witness_is_not_added_where_the_others_could_not_decide_without_it() {
     let next = PeerLocation { peer: PeerId(cluster.allocate()), store: StoreId(4) };
     let change = Admin::ChangePeers(vec![PeerChange::AddWitness(next)]);
     let why = refusal(&mut cluster, 1, change);
-    assert!(why.contains("could not decide before"), "{why}");
+    assert!(why.contains("would have no quorum until"), "{why}");
     cluster.start(StoreId(3));
     cluster.await_agreement(&[1, 2, 3]);
     cluster.add_witness(1, 4);

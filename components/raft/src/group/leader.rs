@@ -58,7 +58,7 @@ pub enum ProposeError {
         bytes: usize,
     },
     /// An earlier membership change may still be pending, and only one is allowed at a time.
-    #[error("a change of members up to entry {index} is not applied yet")]
+    #[error("a membership change up to entry {index} is not applied yet")]
     ChangePending {
         /// The highest index that may hold an unapplied change.
         index: LogIndex,

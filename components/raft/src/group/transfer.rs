@@ -20,13 +20,13 @@ pub enum TransferError {
         peer: PeerId,
     },
     /// The target is already the leader.
-    #[error("peer {peer} leads already")]
+    #[error("peer {peer} is already the leader")]
     AlreadyLeader {
         /// The leader.
         peer: PeerId,
     },
     /// Learners, witnesses and unknown peers cannot lead.
-    #[error("peer {peer} is no voter that can lead")]
+    #[error("peer {peer} is not a voter that can lead")]
     NotElectable {
         /// The target.
         peer: PeerId,

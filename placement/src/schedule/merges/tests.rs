@@ -103,11 +103,11 @@ fn what_cannot_be_merged_is_refused_with_the_reason() {
         ),
         (
             vec![left(), report(2, "m", "").voters(&[1, 2])],
-            "region 2 is to get or to lose a replica first",
+            "region 2 must gain or lose a replica first",
         ),
         (
             vec![left().with(4, Role::Learner), right()],
-            "region 1 is to get or to lose a replica first",
+            "region 1 must gain or lose a replica first",
         ),
         (
             vec![left(), right().witness(3)],
@@ -280,11 +280,8 @@ fn a_merge_ends_when_the_neighbour_moves_away_or_needs_repair() {
     assert_eq!(obstacle(&scene.view(), &operator), None);
     let cases = [
         (right().leader(2).term(2), "region 2 is led by another store, or has moved"),
-        (
-            right().with(4, Role::Learner).conf_ver(2),
-            "region 2 is to get or to lose a replica first",
-        ),
-        (on_three(2, "p", "").version(2).conf_ver(2), "region 2 is no neighbour any more"),
+        (right().with(4, Role::Learner).conf_ver(2), "region 2 must gain or lose a replica first"),
+        (on_three(2, "p", "").version(2).conf_ver(2), "region 2 is no longer a neighbour"),
     ];
     for (changed, expected) in cases {
         scene.regions.report(changed.build()).unwrap();

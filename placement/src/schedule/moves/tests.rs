@@ -178,17 +178,17 @@ fn what_makes_no_sense_is_refused_with_the_reason_and_what_to_do() {
         (
             three().witness(4),
             changes(&[(5, Witness)], &[]),
-            "it would have several witnesses, and may have one: add a voter with data instead",
+            "it would have several witnesses, but may have only one: add a voter with data instead",
         ),
         (
             three(),
             changes(&[(4, Witness), (5, Witness)], &[]),
-            "it would have several witnesses, and may have one: add a voter with data instead",
+            "it would have several witnesses, but may have only one: add a voter with data instead",
         ),
         (
             one(),
             changes(&[(2, Witness)], &[]),
-            "the voters that respond would be no majority beside a new witness: add voters, or start \
+            "the voters that respond would not be a majority without the new witness: add voters, or start \
              the stores that are down, first",
         ),
         (

@@ -96,7 +96,7 @@ fn every_defect_of_a_region_has_its_remedy() {
         (
             &[],
             region().voters(&[1, 2, 3]).with(4, Role::Learner),
-            "region 1: a learner that nobody needs: remove replica 104 on store 4",
+            "region 1: it has an unneeded learner: remove replica 104 on store 4",
         ),
         (
             &[(4, Tombstone)],
@@ -181,7 +181,7 @@ fn every_defect_of_a_region_has_its_remedy() {
         (
             &[(3, Tombstone)],
             region().voters(&[1, 2, 3]).witness(3).with(4, Role::Learner),
-            "region 1: a learner that nobody needs: remove replica 104 on store 4",
+            "region 1: it has an unneeded learner: remove replica 104 on store 4",
         ),
         // The region would have no quorum until the new witness responded.
         (&[(3, Offline)], region().voters(&[1, 2, 3]).witness(3).down(2, 60), "nothing"),

@@ -44,7 +44,7 @@ fn corrupt(what: &str, id: RegionId) -> impl Fn(Malformed) -> StoreError + '_ {
 }
 
 fn without_format(stored: &[u8]) -> Result<&[u8], Malformed> {
-    Ok(stored.strip_prefix(&[FORMAT]).ok_or("it is no record of format 1")?)
+    Ok(stored.strip_prefix(&[FORMAT]).ok_or("it is not a record of format 1")?)
 }
 
 fn read_applied(stored: &mut &[u8]) -> Result<Applied, Malformed> {
