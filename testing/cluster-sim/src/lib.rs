@@ -46,6 +46,7 @@ pub mod journal;
 pub mod machine;
 pub mod network;
 pub mod operator;
+pub mod paused_leader;
 pub mod placement_failover;
 pub mod plan;
 pub mod quorum_loss;

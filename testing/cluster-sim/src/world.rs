@@ -24,6 +24,7 @@ use crate::history::{History, short};
 use crate::journal::Journal;
 use crate::machine::{Machine, Role, Stalls};
 use crate::network::{Host, Network};
+use crate::paused_leader;
 use crate::plan::{Limits, MAX_STORES, Plan};
 use crate::wal_fault::WalFault;
 use crate::wire::{Leaders, PacketContent, Wire};
@@ -335,6 +336,8 @@ impl World {
                     env.journal.count("clocks frozen");
                     env.network.suspend(host, until(ms));
                     machine.clock.freeze(until(ms));
+                    let store_slot = machine.store_slot.clone();
+                    tokio::spawn(paused_leader::probe(env.clone(), store_slot, until(ms)));
                 }
             }
             Fault::FillDisk { host, ms } => {
