@@ -73,6 +73,23 @@ fn one_round_trip_confirms_all_waiting_reads_and_wakes_no_region() {
 }
 
 #[test]
+fn under_load_a_round_waits_briefly_for_more_reads() {
+    let (mut cluster, _) = quiescent();
+    let serves_at_once = |cluster: &mut Cluster, count: usize| {
+        let mut reads: Vec<_> = (0..count).map(|_| read(cluster, "a")).collect();
+        cluster.settle();
+        reads.iter_mut().all(is_served)
+    };
+    assert!(serves_at_once(&mut cluster, 64));
+    assert!(serves_at_once(&mut cluster, 32), "half of the peak fills a round");
+
+    let mut alone = read(&cluster, "a");
+    assert!(messages(&mut cluster).is_empty());
+    cluster.run(Duration::from_millis(10));
+    assert!(is_served(&mut alone));
+}
+
+#[test]
 fn a_read_needs_no_round_if_the_store_was_confirmed_after_its_start() {
     let (mut cluster, _) = quiescent();
     let start = cluster.store(1).handle.read_start();

@@ -1,9 +1,11 @@
 //! The state machine of the confirmation rounds that a store begins. Reads, replies and the time flow
 //! in. Requests and confirmed reads flow out.
 //!
-//! Reads gather while a round is in flight, and share the next one. A round first asks only as many
-//! followers as make a majority, the quickest ones, because each message costs both stores a system call.
-//! If their replies are late it *hedges*: it asks the other followers, too.
+//! Reads gather while a round is in flight, and share the next one. Under load, that round also waits for
+//! half as many reads as were lately waiting, because a round costs as much as some twenty reads.
+//!
+//! A round first asks only as many followers as make a majority, the quickest ones, because each message
+//! costs both stores a system call. If their replies are late it *hedges*: it asks the other followers, too.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -16,9 +18,15 @@ use tokio::sync::oneshot;
 use super::message::{ConfirmMessage, LeaderClaim, RoundId};
 use crate::read::ReadDelegate;
 
-/// How long reads gather behind a round without a reply. On a long link rounds overlap, so that a read
-/// waits for one round trip and not for two.
+/// The longest time after a round for which reads gather. On a long link rounds therefore overlap, and a
+/// read waits for one round trip and not for two.
 pub(super) const MAX_GATHER_TIME: Duration = Duration::from_millis(1);
+
+/// A lower peak of waiting reads is a light load, under which a round waits for no further reads.
+const MIN_BUSY_PEAK: usize = 16;
+
+/// Each round lowers the peak of waiting reads by one part in so many.
+const PEAK_DECAY: usize = 16;
 
 /// A round hedges after twice the round trip of the stores that it asked, plus this.
 const HEDGE_MARGIN: Duration = Duration::from_millis(2);
@@ -53,13 +61,19 @@ pub(super) struct Rounds {
     next: Round,
     /// In the order of their numbers.
     in_flight: VecDeque<Round>,
-    /// Until when `next` waits for a reply to the newest round in flight.
+    /// Until when `next` waits for a reply to the newest round, and for more reads.
     gather_until: Option<Time>,
+    /// Whether the newest round has a reply.
+    has_reply: bool,
     probe_at: Time,
     /// One for each store that was ever asked.
     remotes: BTreeMap<StoreId, Remote>,
     /// The waiters in all rounds.
     waiting: usize,
+    /// The reads that wait for `next`.
+    gathered: usize,
+    /// The most that `waiting` has been lately.
+    peak: usize,
     is_closed: bool,
 }
 
@@ -148,9 +162,12 @@ impl Rounds {
             next: Round { number: 1, ..Round::default() },
             in_flight: VecDeque::new(),
             gather_until: None,
+            has_reply: false,
             probe_at: Time(0),
             remotes: BTreeMap::new(),
             waiting: 0,
+            gathered: 0,
+            peak: 0,
             is_closed: false,
         }
     }
@@ -180,18 +197,20 @@ impl Rounds {
         }
         let region = delegate.descriptor.load().id;
         let is_same = |it: &&mut Leader| it.term == term && Arc::ptr_eq(&it.delegate, delegate);
+        let was_due = self.is_next_due();
         let newest = self.in_flight.back_mut().filter(|round| round.number >= first_round);
-        let was_empty = self.next.is_empty();
         let leader =
             newest.and_then(|it| it.leaders.get_mut(&region).filter(is_same)).or_else(|| {
+                self.gathered += 1;
                 let leader = self.next.leaders.entry(region);
                 Some(leader.or_insert_with(|| Leader::new(delegate, term))).filter(is_same)
             });
         if let Some(leader) = leader {
             leader.waiters.push(waiter);
             self.waiting += 1;
+            self.peak = self.peak.max(self.waiting);
         }
-        was_empty && self.is_next_due()
+        !was_due && self.is_next_due()
     }
 
     /// Has the next round name these leaders, and ask these stores in any case. Returns whether a tick is due
@@ -216,8 +235,9 @@ impl Rounds {
     }
 
     fn is_next_due(&self) -> bool {
+        let is_full = self.peak < MIN_BUSY_PEAK || self.gathered >= self.peak / 2;
         !self.next.is_empty()
-            && self.gather_until.is_none()
+            && (self.gather_until.is_none() || self.has_reply && is_full)
             && self.in_flight.len() < MAX_ROUNDS_IN_FLIGHT
     }
 
@@ -235,9 +255,7 @@ impl Rounds {
         if id.number > remote.replied.0 {
             remote.replied = (id.number, support_epoch);
         }
-        if id.number + 1 == self.next.number {
-            self.gather_until = None;
-        }
+        self.has_reply |= id.number + 1 == self.next.number;
         let Ok(at) = self.in_flight.binary_search_by_key(&id.number, |round| round.number) else {
             return self.is_next_due();
         };
@@ -297,6 +315,8 @@ impl Rounds {
         let following = Round { number: self.next.number + 1, ..Round::default() };
         let mut round = std::mem::replace(&mut self.next, following);
         round.expires_at = now + self.timeout;
+        self.gathered = 0;
+        self.peak -= self.peak.div_ceil(PEAK_DECAY);
         if now >= self.probe_at || !round.store_checks.is_empty() {
             self.probe_at = now + PROBE_INTERVAL;
         } else {
@@ -311,7 +331,7 @@ impl Rounds {
         let slowest = round.awaited.iter().map(|store| self.remotes[store].round_trip).max();
         let late = now + slowest.unwrap_or_default() * 2 + HEDGE_MARGIN;
         round.hedge_at = round.hedge_at.map(|latest| latest.min(late));
-        self.gather_until = Some(now + MAX_GATHER_TIME);
+        (self.gather_until, self.has_reply) = (Some(now + MAX_GATHER_TIME), false);
         self.in_flight.push_back(round);
     }
 
