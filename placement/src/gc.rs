@@ -61,7 +61,7 @@ pub struct AutoGc {
     overflow: BTreeMap<u64, Hold>,
     /// Reports of snapshots older than this are ignored, so that none of them hides a valid report.
     horizon: Timestamp,
-    /// No version is older than this.
+    /// A lower bound on the timestamps of all MVCC versions.
     history_start: Timestamp,
     /// Whether any store has asked for the safe point. Only stores with transactional data do, so a
     /// cluster of raw keys is never scanned.
@@ -87,7 +87,8 @@ impl AutoGc {
         self.horizon = Timestamp::new(horizon_ms, 0);
         self.holds
             .retain(|_, hold| hold.expires_at_tick > self.ticks && hold.oldest >= self.horizon);
-        // A joined report may stand for younger ones, so it lasts until it expires.
+        // A merged report may also represent newer snapshots, so it is kept until it expires, even
+        // if it is below the horizon.
         self.overflow.retain(|_, hold| hold.expires_at_tick > self.ticks);
         if self.recent_ms.len() > GRACE_TICKS {
             self.recent_ms.pop_front();
@@ -95,7 +96,7 @@ impl AutoGc {
         self.recent_ms.push_back(now_ms);
     }
 
-    /// No version is older than this.
+    /// A lower bound on the timestamps of all MVCC versions.
     pub fn history_start(&self) -> Timestamp {
         self.history_start
     }

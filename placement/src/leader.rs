@@ -69,7 +69,7 @@ static TIMESTAMPS: LazyLock<Counter> =
 /// The stream on which a store receives the commands for its leaders.
 pub type CommandStream = mpsc::Sender<Result<pdpb::RegionHeartbeatResponse, Status>>;
 
-/// Why a leader did not respond.
+/// Why the leader could not serve a request.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum LeaderError {
     #[error("this member does not lead the placement driver in term {term} any more")]

@@ -55,11 +55,11 @@ pub struct CheckedReplica {
 pub enum Finding {
     /// Its data matches the others'.
     Same,
-    /// Its checksum did not come in time.
+    /// The replica's checksum did not arrive in time.
     Missing,
     /// The replicas differ, and there is no majority to decide which is correct.
     Differs,
-    /// It differs from a majority.
+    /// The replica's data differs from that of a majority.
     Corrupt,
 }
 
@@ -88,7 +88,7 @@ pub(crate) struct Check {
     /// The region's replicas with data when this replica learned of the check. Replicas added later
     /// take no part, and neither does a witness.
     replicas: Vec<Peer>,
-    /// At most one for each peer of the region.
+    /// The checksums received so far, at most one for each peer of the region.
     found: Vec<(PeerId, RegionChecksum)>,
     /// Replicas that will receive a snapshot instead of the entry, and so compute no checksum. Only
     /// a leader tracks these.

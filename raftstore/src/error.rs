@@ -203,7 +203,7 @@ pub enum StoreError {
     Corrupt {
         /// The record or the region.
         what: String,
-        /// What is wrong with it.
+        /// A description of the corruption.
         why: String,
     },
     /// A newer version of Esker wrote a record. Use that version.

@@ -32,7 +32,7 @@ pub struct MoveProgress {
     pub command: Option<SchedulingCommand>,
     /// The replica counts that the region should have afterwards.
     pub wanted: ReplicaCounts,
-    /// Whether nothing was left to do.
+    /// Whether the region already has the requested replicas, so that nothing is left to do.
     pub is_done: bool,
 }
 

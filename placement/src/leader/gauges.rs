@@ -1,8 +1,9 @@
 //! The gauges that only placement's leader has.
 //!
-//! A node's `/metrics` samples them from the leader state at each scrape, so neither a former leader
-//! nor a removed store leaves a series behind. An embedding program's recorder cannot ask, so it is
-//! sent the oldest of them after each scheduling round, and zeros when the term ends.
+//! A node's `/metrics` samples them from the leader state at each scrape, so neither a former
+//! leader nor a removed store leaves a series behind. The recorder of a program that embeds Esker
+//! cannot sample on demand. It is sent the six overview gauges after each scheduling round, and
+//! zeros when the term ends.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

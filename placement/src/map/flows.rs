@@ -293,7 +293,7 @@ fn averaged(before: Flow, report: &RegionReport, millis: u64) -> Flow {
     let traffic = report.traffic;
     // The old average is weighted as if it had lasted for the whole averaging window.
     let all = AVERAGING_WINDOW_MS + millis;
-    // `since` is in thousandths.
+    // `since` is the amount since the last report, in thousandths.
     let average = |before: u64, since: u64| {
         let sum = before.saturating_mul(AVERAGING_WINDOW_MS).saturating_add(since);
         // Round towards the new value. Otherwise many regions with few requests each would appear

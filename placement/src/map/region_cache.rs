@@ -11,7 +11,7 @@
 //!   have died with the last placement leader. A live store corrects outdated routing itself, by
 //!   telling the client.
 //! - Nothing is served after [`CACHE_TTL_MS`]. By then every live leader has reported.
-//! - No scheduler sees it.
+//! - The schedulers never see the cache.
 //!
 //! Any region that is still cached after that time has no leader, so the cache also detects those.
 //!
@@ -55,7 +55,7 @@ pub struct RegionCache {
     /// map.
     by_start: BTreeMap<Bytes, Arc<RegionReport>>,
     starts: BTreeMap<RegionId, Bytes>,
-    /// When the first of them was cached.
+    /// The time at which the first region was cached.
     since: Option<Time>,
     /// Whether the cache has expired, and is no longer served.
     is_over: bool,

@@ -330,7 +330,7 @@ impl StoreMap {
         });
         match self.stores.get_mut(&id) {
             Some(known) => {
-                // A tombstone is no sign of life.
+                // Writing a tombstone does not mean that the store was heard from.
                 if descriptor.state != StoreState::Tombstone {
                     known.last_seen = now;
                     known.silent_before_ms = 0;
@@ -367,7 +367,7 @@ impl StoreMap {
         }
     }
 
-    /// Applies a user's change of a store's state. That is no sign of life from the store.
+    /// Applies a user's change of a store's state. It does not count as hearing from the store.
     pub fn set_state(&mut self, id: StoreId, state: StoreState, now: Time) {
         if let Some(store) = self.stores.get_mut(&id) {
             store.descriptor.state = state;

@@ -303,7 +303,7 @@ impl Spread<'_> {
         }
     }
 
-    /// What is to change, if anything is.
+    /// The replica changes that the plan needs, or `None` if it leaves the region as it is.
     fn changes(&self) -> Option<ReplicaChanges> {
         let region = &self.report.region;
         let new = self.voters.iter().filter(|store| region.peer_on(**store).is_none());

@@ -1,7 +1,8 @@
-//! The cluster settings, which an operator changes while placement runs. They are durable, and hold under every
-//! leader of placement. Values are parsed by [`esker_common::setting`], like those of a node's settings.
+//! The cluster settings, which a user can change at runtime. They are durable, so they survive a
+//! change of placement's leader. Values are parsed by [`esker_common::setting`], like those of a
+//! node's settings.
 //!
-//! [`SETTINGS`] is the one table of them. `docs/reference/configuration.md` is checked against it.
+//! [`SETTINGS`] lists them all. `docs/reference/configuration.md` is checked against it.
 
 use esker_common::setting::{OutOfRange, Spec, Unit};
 use thiserror::Error;
@@ -10,9 +11,10 @@ use super::ScheduleConfig;
 use crate::gc::life_time;
 use crate::operator::{MAX_OPERATORS, OperatorLimits};
 
-/// The setting that is durable under a key of its own, which earlier releases read, too.
+/// The name of the one setting that is stored under a key of its own, which earlier releases also
+/// read.
 pub const MAX_REPLICAS: &str = "max-replicas";
-/// What takes a setting back.
+/// The value that resets a setting to its default.
 const DEFAULT: &str = "default";
 
 /// The largest count. Backup tools lift a limit by setting it to 2³¹ − 1.
@@ -360,19 +362,20 @@ impl Setting {
         found.ok_or_else(|| SettingError::Unknown { name: name.to_owned() })
     }
 
-    /// What is in effect.
+    /// Reads the setting's current value.
     pub fn read(&self, config: &ScheduleConfig, limits: &OperatorLimits) -> u64 {
         (self.read)(config, limits)
     }
 
-    /// Has a value take effect, if it is in the range. A later release may have stored one that is not.
+    /// Applies `value` if it is within the setting's range. A later release may have stored a value
+    /// that is not.
     pub fn write(&self, config: &mut ScheduleConfig, limits: &mut OperatorLimits, value: u64) {
         if self.spec.range.contains(&value) {
             (self.write)(config, limits, value);
         }
     }
 
-    /// Parses what an operator typed. `None` stands for `default`, which resets the setting.
+    /// Parses a value that a user typed. Returns `None` for `default`, which resets the setting.
     pub fn parse(&self, typed: &str) -> Result<Option<u64>, SettingError> {
         if typed.trim().eq_ignore_ascii_case(DEFAULT) {
             return Ok(None);

@@ -111,7 +111,7 @@ pub fn together(one: &Amounts, other: &Amounts) -> Amounts {
 #[derive(Clone, Copy, Debug)]
 pub struct Goal {
     pub measure: Measure,
-    /// The levels of two stores must differ by more than this.
+    /// The difference between two stores' levels above which a move is considered.
     pub gap: f64,
     /// The move must remove this many times the imbalance that it adds.
     pub min_gain_ratio: f64,

@@ -35,7 +35,8 @@ fn hash(mutation: MutationRef<'_>) -> Option<u64> {
         }
         MutationRef::CompareAndSwap(CompareAndSwap { cf, key, expected, then, .. }) => match then {
             Swap::Put { value, .. } => (*cf, &key[..], 3, &value[..]),
-            // A swap that expects no value and deletes is the removal of an expired one.
+            // A swap that expects no value and deletes the key removes an expired value, so it is
+            // not recorded.
             Swap::Delete => (*cf, &key[..], 4, expected.as_deref()?),
         },
         MutationRef::Collected { .. } => return None,

@@ -32,7 +32,7 @@ struct Waiting {
     /// The order differs between stores, so that a region's other followers usually need not
     /// campaign too.
     regions: Vec<RegionId>,
-    /// How many of them are told in one step.
+    /// The number of regions that are told of the loss in one step.
     batch_size: usize,
 }
 

@@ -73,7 +73,8 @@ impl Peer {
         supports_leader
     }
 
-    /// How many of the region's replicas would campaign at once if that store were lost. At least one.
+    /// The number of the region's replicas that would campaign at once if `store` were lost. It is
+    /// at least one.
     pub fn rivals_without(&self, store: StoreId) -> usize {
         let members = self.group.configuration();
         let may_lead =

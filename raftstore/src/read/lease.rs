@@ -105,7 +105,7 @@ pub enum ScanMode {
 pub struct RegionIter {
     iter: KvIter,
     range: KeyRange,
-    /// Whether it began at the end of the range.
+    /// Whether the iteration began at the end of the range.
     is_reverse: bool,
     delegate: Arc<ReadDelegate>,
     keys: u64,

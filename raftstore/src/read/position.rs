@@ -14,7 +14,7 @@ use super::{LeaderPosition, ReadDelegate, RegionSnapshot};
 #[derive(Debug, Default)]
 pub struct Position {
     committed: AtomicU64,
-    /// Zero while the data must not be read.
+    /// The applied index, or zero while the data must not be read.
     applied: AtomicU64,
     /// How many times the data has become unreadable. Readers compare this, because one may stall
     /// for as long as it takes to replace all the data.

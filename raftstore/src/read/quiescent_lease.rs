@@ -77,7 +77,7 @@ impl PublishedQuiescentLease {
         Some(FoundLease { generation, cached: self.last.load_full()? })
     }
 
-    /// Whether that lease has been in force ever since it was found.
+    /// Whether `found` has been the published lease without interruption since it was looked up.
     pub fn is_kept(&self, found: &FoundLease) -> bool {
         self.generation.load(SeqCst) == found.generation
     }

@@ -73,7 +73,7 @@ impl RetryPools {
     }
 }
 
-/// The mutations of a write that is not with the region's worker.
+/// The mutations of a write that is not currently queued at the region's worker.
 #[derive(Debug)]
 pub struct UnsentWrite {
     mutations: Vec<Mutation>,
@@ -165,7 +165,7 @@ mod tests {
         // One is retried, and refused again before it is sent.
         let again = pools.retain(held.remove(0), &busy).expect("it keeps its place");
         assert_eq!(refuse(&pools, 100, &busy).len(), 0);
-        // It is sent, and frees quota for another.
+        // Sending the write frees its quota for another one.
         let _sent = again.into_mutations();
         assert_eq!(refuse(&pools, 100, &busy).len(), 1);
         assert!(pools.retain(held.remove(0), &leaderless).is_none(), "the other pool is full");

@@ -91,7 +91,8 @@ fn checked_split(
         return Err(refused("the keys are not in ascending order".into()));
     }
     for key in &keys {
-        // A cluster of format 1 has yet to split off the region above all keys.
+        // `KEYS_TOP` is exempt from the length limit, because a cluster that was migrated from
+        // format 1 has yet to split off the region above all keys.
         if key.len() > MAX_STORED_KEY_BYTES && *key != KEYS_TOP[..] {
             let limit = MAX_STORED_KEY_BYTES;
             return Err(refused(format!("a key of {} bytes is longer than {limit}", key.len())));

@@ -4,9 +4,10 @@
 use esker_model::RegionId;
 use esker_raft::prefetch::{Prefetch, prefetch_all};
 
-/// A thread with fewer regions finds them in the processor's caches.
+/// The minimum number of regions at which a thread prefetches. Fewer regions stay in the CPU caches
+/// anyway.
 const MIN_REGIONS: usize = 16;
-/// Prefetching more would evict the first ones from the caches again.
+/// The maximum number of regions to prefetch. More would evict the first ones from the caches.
 pub const MAX_PREFETCHED_VISITS: usize = 256;
 
 /// Prefetches what `find` returns for the first of the `visits`, on a thread that has `regions` regions.

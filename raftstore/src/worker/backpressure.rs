@@ -13,9 +13,9 @@ use super::backlog::Backlog;
 /// The kinds of work that a region is holding back.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Held {
-    /// Writes, for which the log writer has no capacity.
+    /// Whether writes are held back because the log writer's backlog is full.
     pub for_log: bool,
-    /// Committed entries, for which the apply worker has no capacity.
+    /// Whether committed entries are held back because the apply worker's backlog is full.
     pub for_apply: bool,
 }
 

@@ -421,9 +421,9 @@ fn a_region_is_to_have_as_many_replicas_as_a_user_meant() {
         (three(), changes(&[(4, Voter)], &[1]), counts(3, 0)),
         (three(), changes(&[], &[1]), counts(2, 0)),
         (three(), changes(&[(4, Learner)], &[]), counts(3, 1)),
-        // One was missing, and would have been added anyway.
+        // The region lacked a voter, which would have been added anyway.
         (two(), changes(&[(4, Voter)], &[]), counts(3, 0)),
-        // One was surplus, and would have been removed anyway.
+        // The region had a surplus voter, which would have been removed anyway.
         (report(1, "", "").voters(&[1, 2, 3, 4]), changes(&[], &[4]), counts(3, 0)),
         (two().with(3, Role::Learner), changes(&[(3, Voter)], &[]), counts(3, 0)),
         (three().with(4, Role::Learner), changes(&[], &[4]), counts(3, 0)),

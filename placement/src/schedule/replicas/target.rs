@@ -25,8 +25,8 @@ use crate::rules::{Part, labels};
 use crate::schedule::placeholder_peer;
 use crate::schedule::{matching, moves};
 
-/// The distance of one store's change between a witness and a replica with data. It exceeds that of any placement
-/// without such a change.
+/// The distance that is charged when a store must switch between a witness and a replica with data.
+/// It exceeds the distance of any placement without such a switch.
 const REBUILD_DISTANCE: i64 = 1_000;
 /// The matching's cost per unit of distance. It is large so that preferences among stores only
 /// break ties.

@@ -30,7 +30,7 @@ esker_raft::impl_prefetch!(Slot);
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Commands {
-    /// Each is sorted by sequence, and none is empty.
+    /// The slots of each client. Each list is sorted by sequence number, and none is empty.
     lists: IdMap<ListKey, Vec<Slot>>,
     /// The position of the oldest live command. Slots with lower positions have been removed, and
     /// await the next sweep.
