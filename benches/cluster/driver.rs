@@ -15,8 +15,7 @@ use esker::{
 };
 use esker_model::KeyRange;
 use esker_ycsb::{
-    self, Database, DatabaseError, EtcdClient, Kind, Length, PhaseReport, Progress, RecordShape,
-    Workload,
+    Database, DatabaseError, EtcdClient, Kind, Length, PhaseReport, Progress, RecordShape, Workload,
 };
 use futures_util::{StreamExt, TryStreamExt, stream};
 use serde::{Deserialize, Serialize};
@@ -163,7 +162,7 @@ async fn drive<D: Database>(database: D, job: &Job) -> Outcome<()> {
         Extent::Operations(count) => (Length::Operations(count), Length::Operations(count / 4)),
         Extent::Time(time) => (Length::Time(time), Length::Time((time / 4).min(WINDOW))),
     };
-    let options = ycsb::Options {
+    let options = esker_ycsb::Options {
         workload: match job.work {
             Work::Insert | Work::Update => Workload::U,
             Work::Read => Workload::C,
@@ -177,14 +176,15 @@ async fn drive<D: Database>(database: D, job: &Job) -> Outcome<()> {
         seed: 7,
         warmup: None,
         batch: LOAD_BATCH,
-        give_up_after: ycsb::GIVE_UP_AFTER,
+        give_up_after: esker_ycsb::GIVE_UP_AFTER,
     };
     if !pause("connected")? {
         return Ok(());
     }
     if job.work != Work::Insert {
-        let options = ycsb::Options { length: warm_up, seed: options.seed + 1, ..options.clone() };
-        check(&ycsb::run(&database, &options, &Arc::default()).await)?;
+        let options =
+            esker_ycsb::Options { length: warm_up, seed: options.seed + 1, ..options.clone() };
+        check(&esker_ycsb::run(&database, &options, &Arc::default()).await)?;
     }
     pause("warm")?;
     let progress = Arc::new(Progress::default());
@@ -192,8 +192,8 @@ async fn drive<D: Database>(database: D, job: &Job) -> Outcome<()> {
     let phase = tokio::select! {
         biased;
         () = count_windows(&progress, &mut windows) => unreachable!("it counts for ever"),
-        phase = ycsb::load(&database, &options, &progress), if job.work == Work::Insert => phase,
-        phase = ycsb::run(&database, &options, &progress), if job.work != Work::Insert => phase,
+        phase = esker_ycsb::load(&database, &options, &progress), if job.work == Work::Insert => phase,
+        phase = esker_ycsb::run(&database, &options, &progress), if job.work != Work::Insert => phase,
     };
     check(&phase)?;
     pause(&serde_json::to_string(&report(&phase, windows))?)?;

@@ -19,7 +19,7 @@ use super::error::CliError;
 use super::number::{amount, choice, whole};
 use super::output::{Align, one_line, print, print_json, table};
 use esker_ycsb::{
-    self, Database, GIVE_UP_AFTER, Length, Options, PhaseReport, Progress, RecordShape, Workload,
+    Database, GIVE_UP_AFTER, Length, Options, PhaseReport, Progress, RecordShape, Workload,
 };
 
 /// The operations of a run without `--operations` or `--seconds`.
@@ -260,7 +260,7 @@ async fn measure<D: Database>(
     let mut phases = Vec::new();
     if plan.loads {
         let progress = Arc::new(Progress::default());
-        let phase = ycsb::load(database, options, &progress);
+        let phase = esker_ycsb::load(database, options, &progress);
         phases.push(watch("load", Some(options.records), &progress, phase).await);
         phases.iter().try_for_each(show)?;
     }
@@ -271,7 +271,7 @@ async fn measure<D: Database>(
             Length::Time(_) => None,
         };
         let progress = Arc::new(Progress::default());
-        let phase = ycsb::run(database, options, &progress);
+        let phase = esker_ycsb::run(database, options, &progress);
         phases.push(watch("run", operations, &progress, phase).await);
         phases.last().map_or(Ok(()), show)?;
     }
@@ -457,7 +457,7 @@ mod tests {
     #[test]
     fn a_partial_table_says_so_and_the_benchmark_fails_with_the_reason() {
         let report = PhaseReport {
-            phase: ycsb::Phase::Run,
+            phase: esker_ycsb::Phase::Run,
             workload: "u",
             records: 9,
             threads: 2,

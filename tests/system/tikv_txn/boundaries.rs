@@ -180,7 +180,7 @@ async fn a_rule_holds_for_the_transactional_keys_between_its_bounds() {
 #[tokio::test(flavor = "multi_thread")]
 async fn raw_keys_split_by_size_whatever_their_prefix_and_transactions_beside_them_go_on() {
     let mut options = ClusterOptions::default();
-    (options.config.region_mib, options.config.region_max_mib) = (Some(1), Some(1));
+    (options.settings.region_mib, options.settings.region_max_mib) = (1, 1);
     let small = Small::with(options).await;
     let (client, keys) =
         (Layout::Plain.client(small.address()).await, ["a", "projects", "projects/1"]);

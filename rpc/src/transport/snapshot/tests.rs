@@ -111,7 +111,7 @@ async fn a_receiver_that_takes_no_more_blocks_keeps_neither_a_permit_nor_the_dat
     let shared = Arc::new(Shared {
         queued: esker_common::quota::Quota::new(usize::MAX),
         max_queued_bytes: super::super::MAX_QUEUED_BYTES.into(),
-        streams: Default::default(),
+        streams: crate::transport::stream::StreamOptions { lanes: 1, lane_key: Box::new(|_| 0) },
         resolver: Arc::new(At(address)),
         events: Arc::new(Outcomes(outcomes)),
         self_store: 1,

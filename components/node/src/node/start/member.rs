@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use esker_placement::ReplicatedState as _;
 use esker_rpc::proto::esker::{GroupMember, MemberMemory};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
