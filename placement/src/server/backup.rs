@@ -11,10 +11,8 @@ use esker_rpc::proto::keyspacepb::KeyspaceMeta;
 use esker_rpc::proto::{esker as wire, pdpb};
 use esker_rpc::server::MAX_MESSAGE_BYTES;
 use esker_rpc::version::HOLD_PATH;
-use tonic::{Request, Response, Status};
 
-use super::grpc::headers::{RequestWithHeader, ResponseWithHeader};
-use super::grpc::{global_config, pd};
+use super::grpc::{global_config, service};
 use super::ownership::await_enforcement;
 use super::{PlacementServer, Refusal, Shared, control, convert, rules, scheduling, validation};
 use crate::backup::{BackupError, BackupState};
@@ -30,12 +28,14 @@ use crate::schedule::settings::MAX_REPLICAS;
 use crate::state::Fact;
 
 /// The `bulkpb.Backup` service of one placement member.
-pub struct BackupService(Arc<Shared>);
+pub struct BackupService {
+    shared: Arc<Shared>,
+}
 
 impl PlacementServer {
     /// The service `bulkpb.Backup`, at the same address as the others.
     pub fn backup_service(&self) -> BackupServer<BackupService> {
-        BackupServer::new(BackupService(Arc::clone(&self.shared)))
+        BackupServer::new(BackupService { shared: Arc::clone(&self.shared) })
             .max_decoding_message_size(MAX_MESSAGE_BYTES)
     }
 }
@@ -322,52 +322,18 @@ async fn restore_setting(
     Ok(refusal.map(|why| format!("setting {name}: {why}")))
 }
 
-macro_rules! service {
-    ($($method:ident($request:ident) -> $response:ident,)*) => {
-        $(impl RequestWithHeader for $request {
-            fn header(&self) -> Option<&pdpb::RequestHeader> {
-                self.header.as_ref()
-            }
-        })*
-
-        #[tonic::async_trait]
-        impl Backup for BackupService {
-            $(async fn $method(
-                &self,
-                request: Request<$request>,
-            ) -> Result<Response<$response>, Status> {
-                pd::unary(&self.0, request, $method).await
-            })*
-        }
-    };
-}
-
 service! {
-    get_status(GetStatusRequest) -> GetStatusResponse,
-    record_backup(RecordBackupRequest) -> Done,
-    mark_restore(MarkRestoreRequest) -> Done,
-    record_bypass(RecordBypassRequest) -> Done,
-    get_bypasses(GetBypassesRequest) -> GetBypassesResponse,
-    hold_merges(HoldMergesRequest) -> Done,
-    advance_clock(AdvanceClockRequest) -> Done,
-    get_metadata(GetMetadataRequest) -> GetMetadataResponse,
-    restore_metadata(RestoreMetadataRequest) -> RestoreMetadataResponse,
-}
+    impl Backup for BackupService;
 
-macro_rules! responses {
-    ($($response:ident),*) => {
-        $(impl ResponseWithHeader for $response {
-            fn set_header(&mut self, header: pdpb::ResponseHeader) {
-                self.header = Some(header);
-            }
-        })*
-    };
+    unary {
+        get_status(GetStatusRequest) -> GetStatusResponse = get_status,
+        record_backup(RecordBackupRequest) -> Done = record_backup,
+        mark_restore(MarkRestoreRequest) -> Done = mark_restore,
+        record_bypass(RecordBypassRequest) -> Done = record_bypass,
+        get_bypasses(GetBypassesRequest) -> GetBypassesResponse = get_bypasses,
+        hold_merges(HoldMergesRequest) -> Done = hold_merges,
+        advance_clock(AdvanceClockRequest) -> Done = advance_clock,
+        get_metadata(GetMetadataRequest) -> GetMetadataResponse = get_metadata,
+        restore_metadata(RestoreMetadataRequest) -> RestoreMetadataResponse = restore_metadata,
+    }
 }
-
-responses!(
-    Done,
-    GetStatusResponse,
-    GetBypassesResponse,
-    GetMetadataResponse,
-    RestoreMetadataResponse
-);

@@ -500,6 +500,7 @@ fn smallest(facts: &Facts, now_s: i64) -> pdpb::UpdateServiceGcSafePointResponse
     }
 }
 
+/// The whole cluster has one sequence, so its next timestamp is the smallest that any caller will get.
 pub async fn get_min_ts(
     leader_state: Arc<LeaderState>,
     _: pdpb::GetMinTsRequest,

@@ -10,7 +10,7 @@ use esker_rpc::proto::esker::placement_admin_server::PlacementAdmin;
 use esker_rpc::proto::ownershippb::{GetOwnershipRequest, GetOwnershipResponse};
 use tonic::{Request, Response, Status};
 
-use super::pd;
+use super::{pd, service};
 use crate::cluster::{Leaderless, MapFaults, MoveRequest};
 use crate::leader::LeaderState;
 use crate::map::{Liveness, Store, StoreMap};
@@ -18,7 +18,7 @@ use crate::operator::{self, Operator, OperatorKind};
 use crate::schedule;
 use crate::schedule::scatter::{self, ScatterPlan};
 use crate::server::validation::Malformed;
-use crate::server::{Refusal, Shared, convert, drain, rules, scheduling, stores};
+use crate::server::{Refusal, Shared, convert, drain, gc, ownership, rules, scheduling, stores};
 
 /// The most regions that one request may scatter.
 const MAX_SCATTER_REGIONS: usize = 1_024;
@@ -37,90 +37,32 @@ impl AdminService {
     }
 }
 
-#[tonic::async_trait]
-impl PlacementAdmin for AdminService {
-    async fn store_states(
-        &self,
-        request: Request<wire::StoreStatesRequest>,
-    ) -> Result<Response<wire::StoreStatesResponse>, Status> {
-        pd::unary(&self.shared, request, store_states).await
-    }
+service! {
+    impl PlacementAdmin for AdminService;
 
-    async fn remove_stores(
-        &self,
-        request: Request<wire::RemoveStoresRequest>,
-    ) -> Result<Response<wire::RemoveStoresResponse>, Status> {
-        pd::unary(&self.shared, request, stores::remove_stores).await
-    }
-
-    async fn merge_region(
-        &self,
-        request: Request<wire::MergeRegionRequest>,
-    ) -> Result<Response<wire::MergeRegionResponse>, Status> {
-        pd::unary(&self.shared, request, merge_region).await
-    }
-
-    async fn merge_progress(
-        &self,
-        request: Request<wire::MergeProgressRequest>,
-    ) -> Result<Response<wire::MergeProgressResponse>, Status> {
-        pd::unary(&self.shared, request, merge_progress).await
-    }
-
-    async fn change_replicas(
-        &self,
-        request: Request<wire::ChangeReplicasRequest>,
-    ) -> Result<Response<wire::ChangeReplicasResponse>, Status> {
-        pd::unary(&self.shared, request, change_replicas).await
-    }
-
-    async fn plan_scatter(
-        &self,
-        request: Request<wire::PlanScatterRequest>,
-    ) -> Result<Response<wire::PlanScatterResponse>, Status> {
-        pd::unary(&self.shared, request, plan_scatter).await
-    }
-
-    async fn operators(
-        &self,
-        request: Request<wire::OperatorsRequest>,
-    ) -> Result<Response<wire::OperatorsResponse>, Status> {
-        pd::unary(&self.shared, request, operators).await
-    }
-
-    async fn cancel_operator(
-        &self,
-        request: Request<wire::CancelOperatorRequest>,
-    ) -> Result<Response<wire::CancelOperatorResponse>, Status> {
-        pd::unary(&self.shared, request, cancel_operator).await
-    }
-
-    async fn map_faults(
-        &self,
-        request: Request<wire::MapFaultsRequest>,
-    ) -> Result<Response<wire::MapFaultsResponse>, Status> {
-        pd::unary(&self.shared, request, map_faults).await
-    }
-
-    async fn get_ownership(
-        &self,
-        request: Request<GetOwnershipRequest>,
-    ) -> Result<Response<GetOwnershipResponse>, Status> {
-        pd::unary(&self.shared, request, crate::server::ownership::get_ownership).await
-    }
-
-    async fn hold_snapshots(
-        &self,
-        request: Request<wire::HoldSnapshotsRequest>,
-    ) -> Result<Response<wire::HoldSnapshotsResponse>, Status> {
-        pd::unary(&self.shared, request, crate::server::gc::hold_snapshots).await
-    }
-
-    async fn gc_status(
-        &self,
-        request: Request<wire::GcStatusRequest>,
-    ) -> Result<Response<wire::GcStatusResponse>, Status> {
-        pd::unary(&self.shared, request, crate::server::gc::gc_status).await
+    unary {
+        store_states(wire::StoreStatesRequest) -> wire::StoreStatesResponse = store_states,
+        remove_stores(wire::RemoveStoresRequest)
+            -> wire::RemoveStoresResponse = stores::remove_stores,
+        merge_region(wire::MergeRegionRequest) -> wire::MergeRegionResponse = merge_region,
+        merge_progress(wire::MergeProgressRequest) -> wire::MergeProgressResponse = merge_progress,
+        change_replicas(wire::ChangeReplicasRequest)
+            -> wire::ChangeReplicasResponse = change_replicas,
+        plan_scatter(wire::PlanScatterRequest) -> wire::PlanScatterResponse = plan_scatter,
+        operators(wire::OperatorsRequest) -> wire::OperatorsResponse = operators,
+        cancel_operator(wire::CancelOperatorRequest)
+            -> wire::CancelOperatorResponse = cancel_operator,
+        map_faults(wire::MapFaultsRequest) -> wire::MapFaultsResponse = map_faults,
+        get_ownership(GetOwnershipRequest) -> GetOwnershipResponse = ownership::get_ownership,
+        hold_snapshots(wire::HoldSnapshotsRequest)
+            -> wire::HoldSnapshotsResponse = gc::hold_snapshots,
+        gc_status(wire::GcStatusRequest) -> wire::GcStatusResponse = gc::gc_status,
+        retire_store(wire::RetireStoreRequest)
+            -> wire::RetireStoreResponse = drain::decommission_store,
+        set_store(wire::SetStoreRequest) -> wire::SetStoreResponse = drain::set_store,
+        rules(wire::RulesRequest) -> wire::RulesResponse = rules::rules,
+        set_rule(wire::SetRuleRequest) -> wire::SetRuleResponse = rules::set_rule,
+        remove_rule(wire::RemoveRuleRequest) -> wire::RemoveRuleResponse = rules::remove_rule,
     }
 
     async fn scheduling(
@@ -132,41 +74,6 @@ impl PlacementAdmin for AdminService {
                 .check_named(Need::Admin, "Scheduling with a change")?;
         }
         pd::unary(&self.shared, request, scheduling::scheduling).await
-    }
-
-    async fn retire_store(
-        &self,
-        request: Request<wire::RetireStoreRequest>,
-    ) -> Result<Response<wire::RetireStoreResponse>, Status> {
-        pd::unary(&self.shared, request, drain::decommission_store).await
-    }
-
-    async fn set_store(
-        &self,
-        request: Request<wire::SetStoreRequest>,
-    ) -> Result<Response<wire::SetStoreResponse>, Status> {
-        pd::unary(&self.shared, request, drain::set_store).await
-    }
-
-    async fn rules(
-        &self,
-        request: Request<wire::RulesRequest>,
-    ) -> Result<Response<wire::RulesResponse>, Status> {
-        pd::unary(&self.shared, request, rules::rules).await
-    }
-
-    async fn set_rule(
-        &self,
-        request: Request<wire::SetRuleRequest>,
-    ) -> Result<Response<wire::SetRuleResponse>, Status> {
-        pd::unary(&self.shared, request, rules::set_rule).await
-    }
-
-    async fn remove_rule(
-        &self,
-        request: Request<wire::RemoveRuleRequest>,
-    ) -> Result<Response<wire::RemoveRuleResponse>, Status> {
-        pd::unary(&self.shared, request, rules::remove_rule).await
     }
 }
 

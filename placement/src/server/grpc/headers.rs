@@ -1,6 +1,6 @@
 //! Access to the header that every request and response carries.
 
-use esker_rpc::proto::{esker, keyspacepb, ownershippb, pdpb, upgradepb};
+use esker_rpc::proto::{bulkpb, esker, keyspacepb, ownershippb, pdpb, upgradepb};
 
 /// A request whose header names the cluster that it is for.
 pub(crate) trait RequestWithHeader: Send + 'static {
@@ -32,66 +32,34 @@ macro_rules! responses {
     )*};
 }
 
+// `service!` implements the trait for the requests in its tables.
 requests![
-    esker::CancelOperatorRequest,
-    esker::ChangeReplicasRequest,
-    esker::GcStatusRequest,
-    esker::HoldSnapshotsRequest,
-    ownershippb::GetOwnershipRequest,
-    esker::MapFaultsRequest,
-    esker::MergeProgressRequest,
-    esker::MergeRegionRequest,
-    esker::OperatorsRequest,
-    esker::PlanScatterRequest,
-    esker::RemoveRuleRequest,
-    esker::RemoveStoresRequest,
-    esker::RetireStoreRequest,
-    esker::RulesRequest,
     esker::SchedulingRequest,
-    esker::SetRuleRequest,
-    esker::SetStoreRequest,
-    esker::StoreStatesRequest,
     keyspacepb::GetAllKeyspacesRequest,
     keyspacepb::LoadKeyspaceByIdRequest,
     keyspacepb::LoadKeyspaceRequest,
     keyspacepb::LookupKeyspaceRequest,
     keyspacepb::UpdateKeyspaceStateRequest,
-    pdpb::AdvanceGcSafePointRequest,
-    pdpb::AdvanceTxnSafePointRequest,
-    pdpb::AllocIdRequest,
     pdpb::AskBatchSplitRequest,
     pdpb::AskSplitRequest,
     pdpb::BatchScanRegionsRequest,
     pdpb::BootstrapRequest,
-    pdpb::DeleteGcBarrierRequest,
-    pdpb::GetAllStoresRequest,
-    pdpb::GetClusterConfigRequest,
-    pdpb::GetExternalTimestampRequest,
-    pdpb::GetGcSafePointRequest,
-    pdpb::GetGcStateRequest,
-    pdpb::GetMinTsRequest,
-    pdpb::GetOperatorRequest,
     pdpb::GetRegionByIdRequest,
     pdpb::GetRegionRequest,
-    pdpb::GetStoreRequest,
-    pdpb::IsBootstrappedRequest,
-    pdpb::PutClusterConfigRequest,
     pdpb::PutStoreRequest,
     pdpb::ReportBatchSplitRequest,
     pdpb::ScanRegionsRequest,
-    pdpb::ScatterRegionRequest,
-    pdpb::SetExternalTimestampRequest,
-    pdpb::SetGcBarrierRequest,
-    pdpb::SplitAndScatterRegionsRequest,
-    pdpb::SplitRegionsRequest,
     pdpb::StoreHeartbeatRequest,
-    pdpb::UpdateGcSafePointRequest,
-    pdpb::UpdateServiceGcSafePointRequest,
     upgradepb::GetClusterVersionRequest,
     upgradepb::SyncStoreRequest,
 ];
 
 responses![
+    bulkpb::Done,
+    bulkpb::GetBypassesResponse,
+    bulkpb::GetMetadataResponse,
+    bulkpb::GetStatusResponse,
+    bulkpb::RestoreMetadataResponse,
     esker::CancelOperatorResponse,
     esker::ChangeReplicasResponse,
     esker::GcStatusResponse,

@@ -12,7 +12,7 @@ use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::headers::{RequestWithHeader, ResponseWithHeader};
-use super::{global_config, streams, tikv_client, timestamps};
+use super::{global_config, service, streams, tikv_client, timestamps};
 use crate::leader::LeaderState;
 use crate::server::lookup::Client;
 use crate::server::{MIN_STREAM_LIFE, Refusal, Shared, gc, regions, rights, splits, stores};
@@ -28,20 +28,6 @@ impl PdService {
         Self { shared }
     }
 
-    /// Serves a unary request, if this member leads and the request is for its cluster.
-    async fn unary<Q, R, F>(
-        &self,
-        request: Request<Q>,
-        handle: impl FnOnce(Arc<LeaderState>, Q) -> F + Send,
-    ) -> Result<Response<R>, Status>
-    where
-        Q: RequestWithHeader,
-        R: ResponseWithHeader,
-        F: Future<Output = Result<R, Refusal>> + Send,
-    {
-        unary(&self.shared, request, handle).await
-    }
-
     /// Serves a lookup of one region, whose result the client caches.
     async fn lookup<Q, F>(
         &self,
@@ -54,11 +40,12 @@ impl PdService {
     {
         let client = Client::of(&request);
         if !tikv_client::is_sender(request.metadata().as_ref()) {
-            return self
-                .unary(request, |leader_state, request| handle(leader_state, request, client))
-                .await;
+            return unary(&self.shared, request, |leader_state, request| {
+                handle(leader_state, request, client)
+            })
+            .await;
         }
-        self.unary(request, |leader_state, request| async move {
+        unary(&self.shared, request, |leader_state, request| async move {
             let lookup = || handle(Arc::clone(&leader_state), request.clone(), client.clone());
             tikv_client::with_live_leader(&leader_state, lookup).await
         })
@@ -66,7 +53,7 @@ impl PdService {
     }
 }
 
-/// See [`PdService::unary`]. The other services use it, too.
+/// Serves a unary request, if this member leads and the request is for its cluster.
 pub(in crate::server) async fn unary<Q, R, F>(
     shared: &Shared,
     request: Request<Q>,
@@ -147,8 +134,49 @@ pub(in crate::server) fn member_message(scheme: &str, member: &MemberInfo) -> pd
     }
 }
 
-#[tonic::async_trait]
-impl Pd for PdService {
+service! {
+    impl Pd for PdService;
+
+    unary {
+        is_bootstrapped(pdpb::IsBootstrappedRequest)
+            -> pdpb::IsBootstrappedResponse = stores::is_bootstrapped,
+        alloc_id(pdpb::AllocIdRequest) -> pdpb::AllocIdResponse = stores::alloc_id,
+        get_store(pdpb::GetStoreRequest) -> pdpb::GetStoreResponse = stores::get_store,
+        get_all_stores(pdpb::GetAllStoresRequest)
+            -> pdpb::GetAllStoresResponse = stores::get_all_stores,
+        get_cluster_config(pdpb::GetClusterConfigRequest)
+            -> pdpb::GetClusterConfigResponse = stores::get_cluster_config,
+        put_cluster_config(pdpb::PutClusterConfigRequest)
+            -> pdpb::PutClusterConfigResponse = stores::put_cluster_config,
+        get_gc_safe_point(pdpb::GetGcSafePointRequest)
+            -> pdpb::GetGcSafePointResponse = stores::get_gc_safe_point,
+        update_gc_safe_point(pdpb::UpdateGcSafePointRequest)
+            -> pdpb::UpdateGcSafePointResponse = stores::update_gc_safe_point,
+        update_service_gc_safe_point(pdpb::UpdateServiceGcSafePointRequest)
+            -> pdpb::UpdateServiceGcSafePointResponse = stores::update_service_gc_safe_point,
+        get_min_ts(pdpb::GetMinTsRequest) -> pdpb::GetMinTsResponse = stores::get_min_ts,
+        scatter_region(pdpb::ScatterRegionRequest)
+            -> pdpb::ScatterRegionResponse = regions::scatter_region,
+        get_operator(pdpb::GetOperatorRequest) -> pdpb::GetOperatorResponse = regions::get_operator,
+        split_regions(pdpb::SplitRegionsRequest)
+            -> pdpb::SplitRegionsResponse = splits::split_regions,
+        split_and_scatter_regions(pdpb::SplitAndScatterRegionsRequest)
+            -> pdpb::SplitAndScatterRegionsResponse = splits::split_and_scatter_regions,
+        advance_gc_safe_point(pdpb::AdvanceGcSafePointRequest)
+            -> pdpb::AdvanceGcSafePointResponse = gc::advance_gc_safe_point,
+        advance_txn_safe_point(pdpb::AdvanceTxnSafePointRequest)
+            -> pdpb::AdvanceTxnSafePointResponse = gc::advance_txn_safe_point,
+        set_gc_barrier(pdpb::SetGcBarrierRequest)
+            -> pdpb::SetGcBarrierResponse = gc::set_gc_barrier,
+        delete_gc_barrier(pdpb::DeleteGcBarrierRequest)
+            -> pdpb::DeleteGcBarrierResponse = gc::delete_gc_barrier,
+        get_gc_state(pdpb::GetGcStateRequest) -> pdpb::GetGcStateResponse = gc::get_gc_state,
+        set_external_timestamp(pdpb::SetExternalTimestampRequest)
+            -> pdpb::SetExternalTimestampResponse = gc::set_external_timestamp,
+        get_external_timestamp(pdpb::GetExternalTimestampRequest)
+            -> pdpb::GetExternalTimestampResponse = gc::get_external_timestamp,
+    }
+
     async fn get_cluster_info(
         &self,
         _: Request<pdpb::GetClusterInfoRequest>,
@@ -233,27 +261,6 @@ impl Pd for PdService {
         .await
     }
 
-    async fn is_bootstrapped(
-        &self,
-        request: Request<pdpb::IsBootstrappedRequest>,
-    ) -> Result<Response<pdpb::IsBootstrappedResponse>, Status> {
-        self.unary(request, stores::is_bootstrapped).await
-    }
-
-    async fn alloc_id(
-        &self,
-        request: Request<pdpb::AllocIdRequest>,
-    ) -> Result<Response<pdpb::AllocIdResponse>, Status> {
-        self.unary(request, stores::alloc_id).await
-    }
-
-    async fn get_store(
-        &self,
-        request: Request<pdpb::GetStoreRequest>,
-    ) -> Result<Response<pdpb::GetStoreResponse>, Status> {
-        self.unary(request, stores::get_store).await
-    }
-
     async fn put_store(
         &self,
         request: Request<pdpb::PutStoreRequest>,
@@ -262,13 +269,6 @@ impl Pd for PdService {
             rights::check_registration(access, state, request.store.as_ref())
         };
         checked_unary(&self.shared, request, check, stores::put_store).await
-    }
-
-    async fn get_all_stores(
-        &self,
-        request: Request<pdpb::GetAllStoresRequest>,
-    ) -> Result<Response<pdpb::GetAllStoresResponse>, Status> {
-        self.unary(request, stores::get_all_stores).await
     }
 
     async fn store_heartbeat(
@@ -283,50 +283,6 @@ impl Pd for PdService {
         checked_unary(&self.shared, request, check, stores::store_heartbeat).await
     }
 
-    async fn get_cluster_config(
-        &self,
-        request: Request<pdpb::GetClusterConfigRequest>,
-    ) -> Result<Response<pdpb::GetClusterConfigResponse>, Status> {
-        self.unary(request, stores::get_cluster_config).await
-    }
-
-    async fn put_cluster_config(
-        &self,
-        request: Request<pdpb::PutClusterConfigRequest>,
-    ) -> Result<Response<pdpb::PutClusterConfigResponse>, Status> {
-        self.unary(request, stores::put_cluster_config).await
-    }
-
-    async fn get_gc_safe_point(
-        &self,
-        request: Request<pdpb::GetGcSafePointRequest>,
-    ) -> Result<Response<pdpb::GetGcSafePointResponse>, Status> {
-        self.unary(request, stores::get_gc_safe_point).await
-    }
-
-    async fn update_gc_safe_point(
-        &self,
-        request: Request<pdpb::UpdateGcSafePointRequest>,
-    ) -> Result<Response<pdpb::UpdateGcSafePointResponse>, Status> {
-        self.unary(request, stores::update_gc_safe_point).await
-    }
-
-    async fn update_service_gc_safe_point(
-        &self,
-        request: Request<pdpb::UpdateServiceGcSafePointRequest>,
-    ) -> Result<Response<pdpb::UpdateServiceGcSafePointResponse>, Status> {
-        self.unary(request, stores::update_service_gc_safe_point).await
-    }
-
-    /// The whole cluster has one sequence, so its next timestamp is the smallest that any caller
-    /// will get.
-    async fn get_min_ts(
-        &self,
-        request: Request<pdpb::GetMinTsRequest>,
-    ) -> Result<Response<pdpb::GetMinTsResponse>, Status> {
-        self.unary(request, stores::get_min_ts).await
-    }
-
     async fn get_region(
         &self,
         request: Request<pdpb::GetRegionRequest>,
@@ -339,7 +295,7 @@ impl Pd for PdService {
         request: Request<pdpb::GetRegionRequest>,
     ) -> Result<Response<pdpb::GetRegionResponse>, Status> {
         let client = Client::of(&request);
-        self.unary(request, |leader_state, request| {
+        unary(&self.shared, request, |leader_state, request| {
             regions::get_prev_region(leader_state, request, client)
         })
         .await
@@ -357,7 +313,7 @@ impl Pd for PdService {
         request: Request<pdpb::ScanRegionsRequest>,
     ) -> Result<Response<pdpb::ScanRegionsResponse>, Status> {
         let client = Client::of(&request);
-        self.unary(request, |leader_state, request| {
+        unary(&self.shared, request, |leader_state, request| {
             regions::scan_regions(leader_state, request, client)
         })
         .await
@@ -368,7 +324,7 @@ impl Pd for PdService {
         request: Request<pdpb::BatchScanRegionsRequest>,
     ) -> Result<Response<pdpb::BatchScanRegionsResponse>, Status> {
         let client = Client::of(&request);
-        self.unary(request, |leader_state, request| {
+        unary(&self.shared, request, |leader_state, request| {
             regions::batch_scan_regions(leader_state, request, client)
         })
         .await
@@ -403,83 +359,6 @@ impl Pd for PdService {
                 rights::check_peers(access, state, &request.regions)
             };
         checked_unary(&self.shared, request, check, regions::report_batch_split).await
-    }
-
-    async fn scatter_region(
-        &self,
-        request: Request<pdpb::ScatterRegionRequest>,
-    ) -> Result<Response<pdpb::ScatterRegionResponse>, Status> {
-        self.unary(request, regions::scatter_region).await
-    }
-
-    async fn get_operator(
-        &self,
-        request: Request<pdpb::GetOperatorRequest>,
-    ) -> Result<Response<pdpb::GetOperatorResponse>, Status> {
-        self.unary(request, regions::get_operator).await
-    }
-
-    async fn split_regions(
-        &self,
-        request: Request<pdpb::SplitRegionsRequest>,
-    ) -> Result<Response<pdpb::SplitRegionsResponse>, Status> {
-        self.unary(request, splits::split_regions).await
-    }
-
-    async fn split_and_scatter_regions(
-        &self,
-        request: Request<pdpb::SplitAndScatterRegionsRequest>,
-    ) -> Result<Response<pdpb::SplitAndScatterRegionsResponse>, Status> {
-        self.unary(request, splits::split_and_scatter_regions).await
-    }
-
-    async fn advance_gc_safe_point(
-        &self,
-        request: Request<pdpb::AdvanceGcSafePointRequest>,
-    ) -> Result<Response<pdpb::AdvanceGcSafePointResponse>, Status> {
-        self.unary(request, gc::advance_gc_safe_point).await
-    }
-
-    async fn advance_txn_safe_point(
-        &self,
-        request: Request<pdpb::AdvanceTxnSafePointRequest>,
-    ) -> Result<Response<pdpb::AdvanceTxnSafePointResponse>, Status> {
-        self.unary(request, gc::advance_txn_safe_point).await
-    }
-
-    async fn set_gc_barrier(
-        &self,
-        request: Request<pdpb::SetGcBarrierRequest>,
-    ) -> Result<Response<pdpb::SetGcBarrierResponse>, Status> {
-        self.unary(request, gc::set_gc_barrier).await
-    }
-
-    async fn delete_gc_barrier(
-        &self,
-        request: Request<pdpb::DeleteGcBarrierRequest>,
-    ) -> Result<Response<pdpb::DeleteGcBarrierResponse>, Status> {
-        self.unary(request, gc::delete_gc_barrier).await
-    }
-
-    async fn get_gc_state(
-        &self,
-        request: Request<pdpb::GetGcStateRequest>,
-    ) -> Result<Response<pdpb::GetGcStateResponse>, Status> {
-        self.unary(request, gc::get_gc_state).await
-    }
-
-    async fn set_external_timestamp(
-        &self,
-        request: Request<pdpb::SetExternalTimestampRequest>,
-    ) -> Result<Response<pdpb::SetExternalTimestampResponse>, Status> {
-        self.unary(request, gc::set_external_timestamp).await
-    }
-
-    async fn get_external_timestamp(
-        &self,
-        request: Request<pdpb::GetExternalTimestampRequest>,
-    ) -> Result<Response<pdpb::GetExternalTimestampResponse>, Status> {
-        self.unary(request, gc::get_external_timestamp).await
     }
 
     /// This method and the next two do not check the cluster id, because their requests have no
