@@ -1,8 +1,8 @@
 //! The samples of all rounds, their medians, and the tables of them in Markdown.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Write;
 
+use comfy_table::{CellAlignment, Table, presets};
 use serde_json::{Value, json};
 
 use crate::cases::{Case, System};
@@ -55,42 +55,20 @@ pub fn number(value: Option<f64>, decimals: usize) -> String {
     text
 }
 
-/// A table whose first `labels` columns are aligned left, and the others right.
+/// A Markdown table whose first `labels` columns are aligned left, and the others right.
 pub fn table(headings: &[&str], labels: usize, rows: &[Vec<String>]) -> String {
-    let width = |column: usize| {
-        let cells = rows.iter().map(|row| row[column].as_str()).chain([headings[column]]);
-        cells.map(|cell| cell.chars().count()).max().unwrap_or_default()
-    };
-    let widths: Vec<_> = (0..headings.len()).map(width).collect();
-    let rule = |(column, width): (usize, &usize)| {
-        format!("{}{}", "-".repeat(width - 1), if column < labels { '-' } else { ':' })
-    };
-    let head = [
-        headings.iter().map(ToString::to_string).collect::<Vec<_>>(),
-        widths.iter().enumerate().map(rule).collect(),
-    ];
-    let mut text = String::new();
-    for row in head.iter().chain(rows) {
-        for (column, (cell, &width)) in row.iter().zip(&widths).enumerate() {
-            // Writing to a string cannot fail.
-            let _ = if column < labels {
-                write!(text, "| {cell:<width$} ")
-            } else {
-                write!(text, "| {cell:>width$} ")
-            };
-        }
-        text.push_str("|\n");
+    let mut table = Table::new();
+    table.load_style(presets::ASCII_MARKDOWN).force_no_tty();
+    table.set_header(headings).add_rows(rows);
+    for column in table.column_iter_mut().skip(labels) {
+        column.set_cell_alignment(CellAlignment::Right);
     }
-    text
+    format!("{table}\n")
 }
 
 impl Results {
-    pub fn samples(&self, case: Case) -> &[Sample] {
-        self.0.get(&case).map_or(&[], Vec::as_slice)
-    }
-
     pub fn median(&self, case: Case, metric: Metric) -> Option<f64> {
-        median(self.samples(case).iter().filter_map(metric))
+        median(self.0.get(&case)?.iter().filter_map(metric))
     }
 
     /// Throughput, latency and the costs of one operation.
