@@ -10,7 +10,7 @@ use esker_client::{ClientError, KvClient, PlacementClient, TxnClient};
 use esker_engine::DirError;
 use esker_model::StoreId;
 use esker_model::limits::MAX_PEERS;
-use esker_placement::{MemberId, MemberInfo};
+use esker_placement::MemberId;
 use esker_rpc::channel::{Dialer, bare};
 use esker_rpc::proto::metapb::Store;
 use futures_util::future::{join_all, try_join_all};
@@ -24,7 +24,7 @@ use self::size::Size;
 use crate::node::migration::{self, Folder};
 use crate::node::security::make_private_if_dedicated;
 use crate::node::{Node, NodeBuilder, PLACEMENT_FOLDER, Roles, STORE_FOLDER, descriptors, tag_of};
-use crate::placement_member::members::Members;
+use crate::placement_member::members::{Members, numbered};
 use crate::settings::NodeSettings;
 use crate::store::local_transport::LocalTransport;
 use crate::{Error, ErrorKind};
@@ -208,15 +208,7 @@ impl Cluster {
         }
         let descriptors = descriptors::current() / stores as u64;
         let addresses: Vec<String> = listeners.iter().map(|(_, address)| address.clone()).collect();
-        let all: Vec<MemberInfo> = addresses[..placements]
-            .iter()
-            .zip(1..)
-            .map(|(address, number)| MemberInfo {
-                id: MemberId(number),
-                name: format!("placement-{number}"),
-                address: address.clone(),
-            })
-            .collect();
+        let all = numbered(addresses[..placements].to_vec());
         let members = |number: usize| Members {
             me: MemberId(number as u64 + 1),
             all: all.clone(),

@@ -4,7 +4,7 @@
 //! sampled from the store, the placement member and the process at each scrape. Neither needs a
 //! quorum, and a disk that hangs costs only the samples that are read from it.
 
-mod store;
+pub(crate) mod store;
 
 use std::path::PathBuf;
 use std::sync::Arc;

@@ -38,7 +38,7 @@ use tokio::task::JoinHandle;
 
 use crate::monitoring::Monitor;
 use crate::node::health::Health;
-use crate::placement_member::members::Members;
+use crate::placement_member::members::{Members, numbered};
 use crate::store::local_transport::LocalTransport;
 use crate::store::raft_ingress::RaftIngress;
 use crate::store::store_slot::StoreSlot;
@@ -497,15 +497,7 @@ impl NodeBuilder {
             addresses.insert(address.to_owned());
         }
         let mut text = addresses.iter().cloned().collect::<Vec<_>>().join(",");
-        let mut all: Vec<MemberInfo> = addresses
-            .iter()
-            .zip(1..)
-            .map(|(address, number)| MemberInfo {
-                id: MemberId(number),
-                name: format!("placement-{number}"),
-                address: address.clone(),
-            })
-            .collect();
+        let mut all = numbered(addresses);
         let listed = all.iter().find(|member| member.address == address).map(|member| member.id);
         let me = match (self.roles.map(|roles| roles.placement), listed) {
             (Some(false), _) => return None,

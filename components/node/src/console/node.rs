@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Console;
 use super::certificates::OwnCertificate;
+use crate::monitoring::store::RegionCounts;
 use crate::store::http::disk_space;
 
 /// The view `node`.
@@ -48,11 +49,7 @@ pub struct OwnStore {
 pub(super) fn info(console: &Console) -> NodeInfo {
     let parts = &console.parts;
     let store = parts.store.get().map(|storage| {
-        let (mut replicas, mut leaders) = (0, 0);
-        storage.store().delegates().for_each(|region| {
-            replicas += 1;
-            leaders += usize::from(region.leads());
-        });
+        let RegionCounts { replicas, leaders, .. } = RegionCounts::of(storage.store());
         let (id, space) = (storage.store().store_id().0, disk_space(&parts.directory));
         let (capacity, available) = (space.total, space.available);
         OwnStore { id, replicas, leaders, capacity, available, disk_id: space.id }

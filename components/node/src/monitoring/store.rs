@@ -17,7 +17,7 @@ const MAX_LOCK_SEARCH_PAUSE: Duration = Duration::from_secs(60);
 
 /// The replicas on a store.
 #[derive(Default)]
-pub(super) struct RegionCounts {
+pub(crate) struct RegionCounts {
     pub replicas: usize,
     pub leaders: usize,
     pub without_leader: usize,

@@ -24,74 +24,43 @@ const LOOK_UP_TIMEOUT: Duration = Duration::from_secs(2);
 pub enum AddressesError {
     /// A text is not an address.
     #[error("{option}: {source}")]
-    Malformed {
-        /// The option that it was given for.
-        option: &'static str,
-        /// What is wrong with it.
-        source: AddressError,
-    },
+    Malformed { option: &'static str, source: AddressError },
     /// The node listens on every address of its machine, and was not told which one to advertise.
     #[error(
         "--listen {listen} means every address of this machine, and advertises none of them: \
          add --advertise HOST:PORT, by which nodes and clients reach this node"
     )]
-    Everywhere {
-        /// `0.0.0.0` or `[::]`, with the port.
-        listen: Address,
-    },
+    Everywhere { listen: Address },
     /// An address stands for all machines or for a group of them, so nothing can connect to it.
     #[error(
         "{option} {address} is not the address of one machine, so nobody can connect to it: \
          name a host, or one of its own addresses"
     )]
-    Nowhere {
-        /// The option that it was given for.
-        option: &'static str,
-        /// The address.
-        address: Address,
-    },
+    Nowhere { option: &'static str, address: Address },
     /// There are more placement members than a Raft group can have.
     #[error(
         "--join lists {count} placement members, and a group has at most {MAX_PEERS}: list 1, 3 or 5"
     )]
-    Count {
-        /// How many are listed.
-        count: usize,
-    },
+    Count { count: usize },
     /// Two names in the list resolve to the same address, and so to the same member.
     #[error(
         "--join lists {first} and {second}, which are the same address: list each placement \
          member once"
     )]
-    Same {
-        /// The one that is listed first.
-        first: Address,
-        /// The other one.
-        second: Address,
-    },
+    Same { first: Address, second: Address },
     /// The list has this node under a different name than its own, so the node would wait for
     /// itself.
     #[error(
         "{listed} in --join is this node itself, whose {option} is {own}: write the same spelling \
          in both, on every node"
     )]
-    OtherSpelling {
-        /// The name in the list.
-        listed: Address,
-        /// The option that gives the node its own name.
-        option: &'static str,
-        /// The node's own name.
-        own: Address,
-    },
+    OtherSpelling { listed: Address, option: &'static str, own: Address },
     /// The node is in the list, and its [`Roles`](super::Roles) leave placement out.
     #[error(
         "--join lists this node, {address}, as a placement member, but --roles leaves placement \
          out: correct one of the two"
     )]
-    NotItsRole {
-        /// The node's address.
-        address: Address,
-    },
+    NotItsRole { address: Address },
 }
 
 /// Whether the address can be that of one machine, as opposed to a group of machines.

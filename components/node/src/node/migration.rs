@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 
 use esker_engine::{EngineOptions, Kind, Migration};
 use esker_model::StoreId;
-use esker_placement::{MemberId, MemberInfo};
+use esker_placement::MemberId;
 use esker_raftstore::migration::{ConversionError, Progress, convert};
 use tokio::sync::oneshot;
 
@@ -26,7 +26,7 @@ use crate::Error;
 use crate::error::ErrorKind;
 use crate::placement_member::bootstrap;
 use crate::placement_member::ids::store_of;
-use crate::placement_member::members::Members;
+use crate::placement_member::members::{Members, numbered};
 
 const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 /// The size of the staged engines' memtables and block cache.
@@ -221,12 +221,11 @@ fn members_record(migration: &Migration, now: &Members, join: &[String]) -> Resu
 /// The members as format 1 numbered and hashed them: by the spelling in which they were typed.
 fn as_typed(now: &Members, join: &[String]) -> Members {
     let typed: BTreeSet<&str> = join.iter().map(String::as_str).collect();
-    let member = |(text, id): (&&str, u64)| MemberInfo {
-        id: MemberId(id),
-        name: format!("placement-{id}"),
-        address: text.parse::<Address>().map_or_else(|_| (*text).to_owned(), |it| it.to_string()),
-    };
-    let all: Vec<MemberInfo> = typed.iter().zip(1..).map(member).collect();
+    let all = numbered(
+        typed
+            .iter()
+            .map(|text| text.parse::<Address>().map_or_else(|_| (*text).to_owned(), String::from)),
+    );
     let me = all.iter().find(|member| member.address == now.own_address());
     Members {
         me: me.map_or(MemberId(0), |me| me.id),
@@ -238,6 +237,8 @@ fn as_typed(now: &Members, join: &[String]) -> Members {
 
 #[cfg(test)]
 mod tests {
+    use esker_placement::MemberInfo;
+
     use super::*;
 
     #[test]

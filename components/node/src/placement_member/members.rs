@@ -20,6 +20,16 @@ pub struct Members {
     pub may_move: bool,
 }
 
+/// Numbers and names the initial members, from 1 and in the order of their addresses here.
+pub fn numbered(addresses: impl IntoIterator<Item = String>) -> Vec<MemberInfo> {
+    let member = |(address, id): (String, u64)| MemberInfo {
+        id: MemberId(id),
+        name: format!("placement-{id}"),
+        address,
+    };
+    addresses.into_iter().zip(1..).map(member).collect()
+}
+
 impl Members {
     /// This node's name among them.
     pub fn name(&self) -> &str {

@@ -250,8 +250,7 @@ impl Disk {
     }
 
     fn reset(&self) {
-        self.set_failing(false);
-        self.inner.syncs_left.store(-1, Ordering::SeqCst);
+        self.clear_faults();
         self.inner.is_powered_off.store(false, Ordering::SeqCst);
     }
 }

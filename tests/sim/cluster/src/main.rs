@@ -99,7 +99,7 @@ fn run_one(arguments: &Arguments, seed: u64) -> io::Result<bool> {
     let report = Report::of(seed, &outcome);
     let mut out = io::stdout().lock();
     if arguments.report {
-        write!(out, "{report}")?;
+        writeln!(out, "{}", serde_json::to_string(&report)?)?;
         return Ok(report.violation.is_none());
     }
     match &report.violation {

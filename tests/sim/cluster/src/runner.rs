@@ -6,7 +6,6 @@
 //! affecting the others.
 
 use std::collections::BTreeSet;
-use std::fmt;
 use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -47,7 +46,7 @@ pub struct Job {
 }
 
 /// The result that a run's process reports.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Default, serde::Serialize, serde::Deserialize)]
 pub struct Report {
     pub seed: u64,
     pub hash: u64,
@@ -151,29 +150,7 @@ impl Job {
             None => format!("it had not ended after {RUN_TIMEOUT:?}"),
             Some(status) => format!("its process ended with {status}\n{stderr}"),
         };
-        Ok(Report::parse(&stdout).unwrap_or_else(|| Report {
-            seed: self.seed,
-            hash: 0,
-            operations: 0,
-            converged_ms: 0,
-            counts: Counts::new(),
-            violation: Some((RUN_ENDS.to_owned(), ended)),
-        }))
-    }
-}
-
-impl fmt::Display for Report {
-    /// Writes the form that `Report::parse` reads.
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Report { seed, hash, operations, converged_ms, counts, violation } = self;
-        writeln!(f, "report {seed} {hash} {operations} {converged_ms}")?;
-        let counts: Vec<String> =
-            counts.iter().map(|(what, count)| format!("{count} {what}")).collect();
-        writeln!(f, "{}", counts.join(", "))?;
-        match violation {
-            None => writeln!(f, "kept"),
-            Some((invariant, what)) => write!(f, "broken {invariant}\n{what}"),
-        }
+        Ok(serde_json::from_str(&stdout).unwrap_or_else(|_| Report::aborted(self.seed, ended)))
     }
 }
 
@@ -191,29 +168,9 @@ impl Report {
         }
     }
 
-    fn parse(text: &str) -> Option<Report> {
-        let (first, rest) = text.split_once('\n')?;
-        let mut numbers =
-            first.strip_prefix("report ")?.split(' ').map_while(|number| number.parse().ok());
-        let mut number = || numbers.next();
-        let (seed, hash, operations, converged_ms) = (number()?, number()?, number()?, number()?);
-        let (counts, rest) = rest.split_once('\n')?;
-        let count = |count: &str| {
-            let (count, what) = count.split_once(' ')?;
-            Some((what.to_owned(), count.parse().ok()?))
-        };
-        let counts = counts.split(", ").filter_map(count).collect();
-        let violation = match rest.strip_prefix("broken ") {
-            Some(broken) => {
-                let (invariant, what) = broken.split_once('\n')?;
-                Some((invariant.to_owned(), what.to_owned()))
-            }
-            None => {
-                rest.strip_prefix("kept")?;
-                None
-            }
-        };
-        Some(Report { seed, hash, operations, converged_ms, counts, violation })
+    /// The report of a run whose process gave none.
+    fn aborted(seed: u64, why: String) -> Report {
+        Report { seed, violation: Some((RUN_ENDS.to_owned(), why)), ..Report::default() }
     }
 }
 
@@ -265,14 +222,9 @@ impl Runner {
                         else {
                             return;
                         };
-                        let report = job.run(&self.program).unwrap_or_else(|error| Report {
-                            seed: job.seed,
-                            hash: 0,
-                            operations: 0,
-                            converged_ms: 0,
-                            counts: Counts::new(),
-                            violation: Some((RUN_ENDS.to_owned(), error.to_string())),
-                        });
+                        let report = job
+                            .run(&self.program)
+                            .unwrap_or_else(|error| Report::aborted(job.seed, error.to_string()));
                         if sender.send((job.clone(), report)).is_err() {
                             return;
                         }
