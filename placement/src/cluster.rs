@@ -423,7 +423,7 @@ mod tests {
     use super::*;
     use crate::map::StoreStats;
     use crate::operator::RESEND_AFTER_MS;
-    use crate::testing::{report, stores};
+    use crate::testing::{peers_after, report, stores};
     use esker_model::{Action, PeerChange, PeerLocation, Role};
 
     fn adds_learner_on(command: Option<SchedulingCommand>, store: u64) -> bool {
@@ -444,11 +444,7 @@ mod tests {
     #[test]
     fn a_heartbeat_returns_the_next_step_of_its_region() {
         let mut cluster = cluster(3);
-        let mut next = 900;
-        let mut fresh = || {
-            next += 1;
-            Some(PeerId(next))
-        };
+        let mut fresh = peers_after(900);
         let alone = report(1, "", "").build();
         let command = cluster.heartbeat(alone, Time::from_millis(1), &mut fresh).unwrap();
         assert!(adds_learner_on(command, 2));
@@ -463,11 +459,7 @@ mod tests {
     #[test]
     fn an_operator_is_cancelled_when_the_store_that_it_counts_on_is_lost() {
         let mut cluster = cluster(4);
-        let mut next = 900;
-        let mut fresh = || {
-            next += 1;
-            Some(PeerId(next))
-        };
+        let mut fresh = peers_after(900);
         let now = Time::from_millis(1);
         let two = || report(1, "", "").voters(&[1, 2]);
         let command = cluster.heartbeat(two().build(), now, &mut fresh).unwrap();

@@ -7,8 +7,46 @@ use esker_model::{
     ReplicaKind, Role, StoreId, Term, Time, Traffic,
 };
 
-use crate::map::{Label, StoreDescriptor, StoreMap};
+use crate::map::{Label, RegionMap, StoreDescriptor, StoreMap};
+use crate::operator::{OperatorLimits, OperatorSet};
 use crate::rules::{Part, Rule};
+use crate::schedule::{ScheduleConfig, View};
+
+/// The state behind a scheduler's [`View`]. Each scheduler's tests add their own methods.
+pub struct Scene {
+    pub stores: StoreMap,
+    pub regions: RegionMap,
+    pub operators: OperatorSet,
+    pub config: ScheduleConfig,
+    pub now: Time,
+}
+
+impl Scene {
+    /// A cluster with the default settings and no operators.
+    pub fn new(
+        stores: StoreMap,
+        reports: impl IntoIterator<Item = ReportBuilder>,
+        now: Time,
+    ) -> Self {
+        let mut regions = RegionMap::default();
+        for report in reports {
+            regions.report(report.build()).unwrap();
+        }
+        let operators = OperatorSet::new(OperatorLimits::default());
+        Self { stores, regions, operators, config: ScheduleConfig::default(), now }
+    }
+
+    pub fn view(&self) -> View<'_> {
+        let Self { stores, regions, operators, config, now } = self;
+        View { stores, regions, operators, config, now: *now }
+    }
+}
+
+/// Allocates the peer ids after `last`.
+pub fn peers_after(last: u64) -> impl FnMut() -> Option<PeerId> {
+    let mut ids = (last + 1..).map(PeerId);
+    move || ids.next()
+}
 
 /// The id that the peer of region `region` on store `store` has in tests.
 pub fn peer_id(region: u64, store: u64) -> PeerId {

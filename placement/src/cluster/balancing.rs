@@ -155,7 +155,7 @@ mod tests {
     use crate::map::{StoreDescriptor, StoreState};
     use crate::operator::{Exchange, OperatorLimits, Status, StoreLimits};
     use crate::schedule::ScheduleConfig;
-    use crate::testing::{execute_command, labelled, report, stores};
+    use crate::testing::{execute_command, labelled, peers_after, report, stores};
 
     const NOW: Time = Time::from_millis(1_000);
 
@@ -164,14 +164,6 @@ mod tests {
     }
 
     /// Allocates ids above 900.
-    fn ids() -> impl FnMut() -> Option<PeerId> {
-        let mut next = 900;
-        move || {
-            next += 1;
-            Some(PeerId(next))
-        }
-    }
-
     #[test]
     fn a_paused_scheduler_does_nothing_until_its_pause_ends() {
         let mut cluster = cluster(3);
@@ -202,7 +194,7 @@ mod tests {
     #[test]
     fn a_region_that_loses_a_replica_while_it_is_moved_is_repaired_first_with_what_was_copied() {
         let mut cluster = cluster(4);
-        let mut fresh = ids();
+        let mut fresh = peers_after(900);
         let mut region = report(1, "", "").voters(&[1, 2, 3]).build();
         cluster.heartbeat(region.clone(), NOW, &mut fresh).unwrap();
         let moved = vec![(StoreId(2), StoreId(4))];
@@ -262,7 +254,7 @@ mod tests {
         let limits = OperatorLimits { stores: limits, ..OperatorLimits::default() };
         let mut cluster = Cluster::new(stores, ScheduleConfig::default(), limits);
         cluster.stores.set_state(StoreId(3), StoreState::Offline, NOW);
-        let mut fresh = ids();
+        let mut fresh = peers_after(900);
         for (id, start, end) in [(1, "", "m"), (2, "m", "")] {
             let region = report(id, start, end).voters(&[1, 2, 3]).leader(id).size(10 << 30);
             cluster.heartbeat(region.build(), NOW, &mut fresh).unwrap();
@@ -333,7 +325,7 @@ mod tests {
             copying.pending.push(new.peer);
             let goes_on = cluster.is_to_be_repaired(&copying, later).is_none();
             assert_eq!(goes_on, role == Role::Learner);
-            cluster.heartbeat(region.clone(), later, &mut ids()).unwrap();
+            cluster.heartbeat(region.clone(), later, &mut peers_after(900)).unwrap();
             let next = cluster.operators.get(RegionId(1)).unwrap();
             assert_eq!(next.outcome(&region).removed, [StoreId(2)]);
         }
@@ -358,7 +350,7 @@ mod tests {
                 cluster.stores.set_state(StoreId(lost), StoreState::Tombstone, NOW);
                 assert_eq!(cluster.is_to_be_repaired(&region, NOW.plus_millis(9_999)), None);
                 let later = NOW.plus_millis(10_000);
-                cluster.heartbeat(region.clone(), later, &mut ids()).unwrap();
+                cluster.heartbeat(region.clone(), later, &mut peers_after(900)).unwrap();
                 let running = cluster.operators.get(RegionId(1)).unwrap();
                 assert_eq!(matches!(running.steps().0[0], Step::AddLearner(_)), yields);
                 assert_eq!(running.created == later, yields);
@@ -389,7 +381,7 @@ mod tests {
             let mut cluster = cluster(count);
             let region = || report(1, "", "").voters(&[1, 2]);
             let copying = || region().with(3, Role::Learner).pending(3);
-            cluster.heartbeat(copying().build(), NOW, &mut ids()).unwrap();
+            cluster.heartbeat(copying().build(), NOW, &mut peers_after(900)).unwrap();
             let steps =
                 |cluster: &Cluster| cluster.operators.get(RegionId(1)).unwrap().steps().0.to_vec();
             let learner = PeerLocation::from(copying().build().region.peers[2]);
@@ -401,7 +393,7 @@ mod tests {
                 cluster.stores.heartbeat(StoreId(store), Default::default(), later, 1);
             }
             cluster
-                .heartbeat(copying().down(3, silence / 1_000).build(), later, &mut ids())
+                .heartbeat(copying().down(3, silence / 1_000).build(), later, &mut peers_after(900))
                 .unwrap();
             let next = if has_another { Step::Remove(learner) } else { Step::Promote(learner) };
             assert_eq!(steps(&cluster), [next]);
@@ -411,7 +403,7 @@ mod tests {
     #[test]
     fn regions_that_a_client_names_are_spread_and_the_others_are_told_why_not() {
         let mut cluster = cluster(5);
-        let mut fresh = ids();
+        let mut fresh = peers_after(900);
         let key = |id: u64| if id == 1 || id == 5 { String::new() } else { format!("{id}") };
         for id in 1..=4 {
             let region = report(id, &key(id), &key(id + 1)).voters(&[1, 2, 3]).build();

@@ -126,7 +126,7 @@ mod tests {
     use crate::cluster::REMOVAL_GRACE_MS;
     use crate::operator::{OperatorLimits, Step};
     use crate::schedule::ScheduleConfig;
-    use crate::testing::{execute_command, report, stores};
+    use crate::testing::{execute_command, peers_after, report, stores};
 
     fn cluster(count: u64) -> Cluster {
         let stores = stores(count, Time::from_millis(0));
@@ -150,11 +150,7 @@ mod tests {
         let (mut cluster, mut region, request) = asked();
         // After the grace period, the checker would remove a replica that no user had requested.
         let now = Time::from_millis(1 + REMOVAL_GRACE_MS);
-        let mut next = 900;
-        let mut fresh = || {
-            next += 1;
-            Some(PeerId(next))
-        };
+        let mut fresh = peers_after(900);
         let begun = cluster.change_replicas(&request, now, &mut fresh).unwrap();
         let again = cluster.change_replicas(&request, now, &mut fresh).unwrap();
         assert_eq!(again, MoveProgress { command: None, ..begun.clone() });

@@ -228,26 +228,17 @@ pub fn is_draining(store: &Store) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::map::{RegionMap, StoreMap, StoreSettings, StoreStats};
-    use crate::schedule::ScheduleConfig;
-    use crate::testing::{ReportBuilder, constraints, labelled, report, rule};
+    use crate::map::{StoreSettings, StoreStats};
+    use crate::testing::{ReportBuilder, Scene, constraints, labelled, report, rule};
     use esker_model::{Role, Time};
 
     const NOW: Time = Time::from_millis(10_000_000);
     const THREE: StoreId = StoreId(3);
 
-    struct Scene {
-        stores: StoreMap,
-        regions: RegionMap,
-        config: ScheduleConfig,
-    }
-
     impl Scene {
         /// A cluster of `stores` stores with one region.
-        fn new(stores: usize, region: ReportBuilder) -> Self {
-            let mut regions = RegionMap::default();
-            regions.report(region.build()).unwrap();
-            Self { stores: labelled(&vec![""; stores], NOW), regions, config: Default::default() }
+        fn of_stores(stores: usize, region: ReportBuilder) -> Self {
+            Self::new(labelled(&vec![""; stores], NOW), [region], NOW)
         }
 
         /// Makes these stores silent for the last 30 seconds.
@@ -260,10 +251,8 @@ mod tests {
             self
         }
 
-        fn plan(&self, store: StoreId, how: RemovalMode) -> Result<DrainPlan, LeaveError> {
-            let operators = OperatorSet::new(OperatorLimits::default());
-            let (stores, regions, config) = (&self.stores, &self.regions, &self.config);
-            plan(&View { stores, regions, operators: &operators, config, now: NOW }, store, how)
+        fn drain(&self, store: StoreId, how: RemovalMode) -> Result<DrainPlan, LeaveError> {
+            plan(&self.view(), store, how)
         }
     }
 
@@ -281,58 +270,59 @@ mod tests {
         let (region, store) = (RegionId(1), THREE);
         let stranded = Err(LeaveError::Stranded { region });
         for how in [Drain, Remove] {
-            assert_eq!(Scene::new(3, three()).plan(THREE, how), stranded);
-            assert_eq!(Scene::new(4, three()).plan(THREE, how), offline(None));
-            assert_eq!(Scene::new(3, three().pending(2)).plan(THREE, how), stranded);
-            assert_eq!(Scene::new(4, three().pending(2)).plan(THREE, how), offline(None));
+            assert_eq!(Scene::of_stores(3, three()).drain(THREE, how), stranded);
+            assert_eq!(Scene::of_stores(4, three()).drain(THREE, how), offline(None));
+            assert_eq!(Scene::of_stores(3, three().pending(2)).drain(THREE, how), stranded);
+            assert_eq!(Scene::of_stores(4, three().pending(2)).drain(THREE, how), offline(None));
             let two = report(1, "", "").voters(&[1, 2]);
-            assert_eq!(Scene::new(3, two).plan(THREE, how), offline(None), "nothing is on it");
-            let alone = Scene::new(1, report(1, "", ""));
-            assert_eq!(alone.plan(StoreId(1), how), Err(LeaveError::LastStore));
-            assert_eq!(alone.plan(StoreId(9), how), Err(LeaveError::Unknown));
+            assert_eq!(
+                Scene::of_stores(3, two).drain(THREE, how),
+                offline(None),
+                "nothing is on it"
+            );
+            let alone = Scene::of_stores(1, report(1, "", ""));
+            assert_eq!(alone.drain(StoreId(1), how), Err(LeaveError::LastStore));
+            assert_eq!(alone.drain(StoreId(9), how), Err(LeaveError::Unknown));
         }
-        let silent = || Scene::new(4, three()).silent(&[3]);
+        let silent = || Scene::of_stores(4, three()).silent(&[3]);
         assert_eq!(
-            silent().plan(THREE, Drain),
+            silent().drain(THREE, Drain),
             Err(LeaveError::Silent { store, is_passing: false })
         );
-        assert_eq!(silent().plan(THREE, Remove), offline(None));
+        assert_eq!(silent().drain(THREE, Remove), offline(None));
         // The rule allows no replica on the spare store.
-        let mut scene = Scene::new(4, three());
+        let mut scene = Scene::of_stores(4, three());
         let voters = [(ReplicaKind::Voter, 3, constraints("disk"))];
         scene.config.rules.set(rule("fast", "", "", &voters)).unwrap();
-        assert_eq!(scene.plan(THREE, Drain), stranded);
+        assert_eq!(scene.drain(THREE, Drain), stranded);
     }
 
     #[test]
     fn the_removal_of_a_dead_store_without_a_spare_one_is_accepted_and_shown_as_stranded() {
         for (count, expected) in [(3, Some(RegionId(1))), (4, None)] {
-            let scene = Scene::new(count, three().down(3, 30)).silent(&[3]);
-            assert_eq!(scene.plan(THREE, RemovalMode::Remove), offline(None));
-            let operators = OperatorSet::new(OperatorLimits::default());
-            let Scene { stores, regions, config } = &scene;
-            let view = View { stores, regions, operators: &operators, config, now: NOW };
-            assert_eq!(stranded(&view, THREE, 16), expected, "{count} stores");
+            let scene = Scene::of_stores(count, three().down(3, 30)).silent(&[3]);
+            assert_eq!(scene.drain(THREE, RemovalMode::Remove), offline(None));
+            assert_eq!(stranded(&scene.view(), THREE, 16), expected, "{count} stores");
         }
     }
 
     #[test]
     fn a_store_whose_disk_is_gone_leaves_at_once_unless_a_region_needs_it() {
-        let force = |scene: Scene| scene.plan(THREE, RemovalMode::Force).map(|gone| gone.state);
+        let force = |scene: Scene| scene.drain(THREE, RemovalMode::Force).map(|gone| gone.state);
         let lives = LeaveError::Lives { store: THREE, silent_ms: 0 };
-        assert_eq!(force(Scene::new(3, three())), Err(lives));
-        assert_eq!(force(Scene::new(3, three()).silent(&[3])), Ok(StoreState::Tombstone));
+        assert_eq!(force(Scene::of_stores(3, three())), Err(lives));
+        assert_eq!(force(Scene::of_stores(3, three()).silent(&[3])), Ok(StoreState::Tombstone));
         let needed = Err(LeaveError::Needed { region: RegionId(1) });
-        assert_eq!(force(Scene::new(4, three()).silent(&[2, 3])), needed);
-        assert_eq!(force(Scene::new(3, three().down(2, 30)).silent(&[3])), needed);
+        assert_eq!(force(Scene::of_stores(4, three()).silent(&[2, 3])), needed);
+        assert_eq!(force(Scene::of_stores(3, three().down(2, 30)).silent(&[3])), needed);
         let part = report(1, "", "m").voters(&[1, 2, 3]);
-        assert_eq!(force(Scene::new(3, part).silent(&[3])), Err(LeaveError::Unheard));
+        assert_eq!(force(Scene::of_stores(3, part).silent(&[3])), Err(LeaveError::Unheard));
     }
 
     #[test]
     fn the_only_empty_store_takes_the_place_of_another_or_the_one_that_is_named() {
         let replace = |stores: usize, by: Option<u64>| {
-            Scene::new(stores, three()).plan(THREE, RemovalMode::Replace(by.map(StoreId)))
+            Scene::of_stores(stores, three()).drain(THREE, RemovalMode::Replace(by.map(StoreId)))
         };
         assert_eq!(replace(3, None), Err(LeaveError::NoSuccessor));
         assert_eq!(replace(4, None), offline(Some(4)));
@@ -347,20 +337,20 @@ mod tests {
 
     #[test]
     fn what_was_asked_for_can_be_asked_again_and_taken_back() {
-        let mut scene = Scene::new(4, three());
+        let mut scene = Scene::of_stores(4, three());
         scene.stores.set_state(THREE, StoreState::Offline, NOW);
-        assert_eq!(scene.plan(THREE, RemovalMode::Drain), offline(None));
+        assert_eq!(scene.drain(THREE, RemovalMode::Drain), offline(None));
         // The only empty store has begun to receive the replicas.
         let settings = StoreSettings { successor: Some(StoreId(4)), ..StoreSettings::default() };
         scene.stores.set(THREE, settings, NOW);
         let filled = three().with(4, Role::Learner).conf_ver(2).build();
         scene.regions.report(filled).unwrap();
-        assert_eq!(scene.plan(THREE, RemovalMode::Replace(None)), offline(Some(4)));
+        assert_eq!(scene.drain(THREE, RemovalMode::Replace(None)), offline(Some(4)));
         let up = DrainPlan { state: StoreState::Up, successor: None };
-        assert_eq!(scene.plan(THREE, RemovalMode::Cancel), Ok(up));
+        assert_eq!(scene.drain(THREE, RemovalMode::Cancel), Ok(up));
         scene.stores.set_state(THREE, StoreState::Tombstone, NOW);
         let gone = DrainPlan { state: StoreState::Tombstone, successor: None };
-        assert_eq!(scene.plan(THREE, RemovalMode::Drain), Ok(gone));
-        assert_eq!(scene.plan(THREE, RemovalMode::Cancel), Err(LeaveError::Gone));
+        assert_eq!(scene.drain(THREE, RemovalMode::Drain), Ok(gone));
+        assert_eq!(scene.drain(THREE, RemovalMode::Cancel), Err(LeaveError::Gone));
     }
 }

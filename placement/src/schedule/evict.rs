@@ -72,11 +72,9 @@ fn evict(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::map::{RegionMap, StoreMap, StoreStats};
-    use crate::operator::{OperatorLimits, OperatorSet};
-    use crate::schedule::ScheduleConfig;
+    use crate::map::StoreStats;
     use crate::schedule::tuning::StorePolicy;
-    use crate::testing::{ReportBuilder, report, stores};
+    use crate::testing::{ReportBuilder, Scene, report, stores};
     use esker_model::Time;
 
     const NOW: Time = Time::from_millis(10_000_000);
@@ -97,24 +95,12 @@ mod tests {
         stats: StoreStats,
         regions: impl IntoIterator<Item = ReportBuilder>,
     ) -> Vec<String> {
-        let mut stores: StoreMap = stores(3, NOW);
-        stores.heartbeat(StoreId(1), stats, NOW, 0);
-        let mut map = RegionMap::default();
-        for region in regions {
-            map.report(region.build()).unwrap();
-        }
-        let operators = OperatorSet::new(OperatorLimits::default());
-        let mut config = ScheduleConfig::default();
+        let mut scene = Scene::new(stores(3, NOW), regions, NOW);
+        scene.stores.heartbeat(StoreId(1), stats, NOW, 0);
         for (store, policy) in (1..).map(StoreId).zip(policies) {
-            config.tuning.decide(store, *policy);
+            scene.config.tuning.decide(store, *policy);
         }
-        let view = View {
-            stores: &stores,
-            regions: &map,
-            operators: &operators,
-            config: &config,
-            now: NOW,
-        };
+        let view = scene.view();
         let flows = Flows::default();
         let found = [leaders(&view, &flows), slow_stores(&view, &flows)].concat();
         let mut found: Vec<_> = found.iter().map(Operator::to_string).collect();

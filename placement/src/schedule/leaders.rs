@@ -161,54 +161,26 @@ mod tests {
     use std::collections::BTreeMap;
 
     use super::*;
-    use crate::map::{RegionMap, StoreMap, StoreStats};
-    use crate::operator::{OperatorLimits, OperatorSet, Step};
-    use crate::schedule::{ScheduleConfig, evict};
-    use crate::testing::{ReportBuilder, report, stores};
+    use crate::map::StoreStats;
+    use crate::operator::Step;
+    use crate::schedule::evict;
+    use crate::testing::{ReportBuilder, Scene, report, stores};
     use esker_model::{StoreId, Time};
 
     const NOW: Time = Time::from_millis(10_000_000);
 
-    struct Scene {
-        stores: StoreMap,
-        regions: RegionMap,
-        operators: OperatorSet,
-        config: ScheduleConfig,
-        now: Time,
-    }
-
     impl Scene {
         /// Three stores that all hold every region. Stores 1, 2 and 3 lead the numbers of regions
         /// in `led`.
-        fn new(led: [usize; 3]) -> Self {
-            let mut scene = Self {
-                stores: stores(3, NOW),
-                regions: RegionMap::default(),
-                operators: OperatorSet::new(OperatorLimits::default()),
-                config: ScheduleConfig::default(),
-                now: NOW,
-            };
+        fn leading(led: [usize; 3]) -> Self {
             let leaders = (1..=3u64).flat_map(|store| vec![store; led[store as usize - 1]]);
-            for (index, leader) in leaders.enumerate() {
-                let region = Self::region(index as u64 + 1);
-                scene.regions.report(region.leader(leader).build()).unwrap();
-            }
-            scene
+            let regions = (1..).zip(leaders).map(|(id, leader)| Self::region(id).leader(leader));
+            Self::new(stores(3, NOW), regions, NOW)
         }
 
         fn region(id: u64) -> ReportBuilder {
             let key = |n: u64| format!("{n:05}");
             report(id, &key(id), &key(id + 1)).voters(&[1, 2, 3])
-        }
-
-        fn view(&self) -> View<'_> {
-            View {
-                stores: &self.stores,
-                regions: &self.regions,
-                operators: &self.operators,
-                config: &self.config,
-                now: self.now,
-            }
         }
 
         fn balance(&self) -> Vec<Operator> {
@@ -251,7 +223,7 @@ mod tests {
 
     #[test]
     fn leaders_even_out_and_then_stay() {
-        let mut scene = Scene::new([20, 1, 0]);
+        let mut scene = Scene::leading([20, 1, 0]);
         for _ in 0..10 {
             scene.balance_and_obey();
             scene.wait(scene.config.leader_cooldown_ms);
@@ -262,7 +234,7 @@ mod tests {
 
     #[test]
     fn thousands_of_leaders_on_one_store_are_spread_within_a_minute() {
-        let mut scene = Scene::new([9_000, 0, 0]);
+        let mut scene = Scene::leading([9_000, 0, 0]);
         // Two rounds a second.
         for _ in 0..120 {
             scene.balance_and_obey();
@@ -278,7 +250,7 @@ mod tests {
     #[test]
     fn many_stores_for_which_nothing_can_be_done_keep_no_others_waiting() {
         const STORES: u64 = 163;
-        let mut scene = Scene::new([13, 10, 7]);
+        let mut scene = Scene::leading([13, 10, 7]);
         scene.stores = stores(STORES, NOW);
         // Of the other stores, half lead twenty regions that have no other replica, and half have nothing.
         let alone = (4..=STORES).step_by(2).flat_map(|store| [store; 20]);
@@ -296,10 +268,10 @@ mod tests {
 
     #[test]
     fn a_difference_within_the_tolerance_is_left_alone_and_a_larger_one_is_reduced_by_half() {
-        assert!(Scene::new([3, 2, 2]).balance().is_empty());
-        assert_eq!(Scene::new([4, 2, 3]).balance().len(), 1);
-        assert!(Scene::new([102, 98, 100]).balance().is_empty());
-        let mut scene = Scene::new([106, 94, 100]);
+        assert!(Scene::leading([3, 2, 2]).balance().is_empty());
+        assert_eq!(Scene::leading([4, 2, 3]).balance().len(), 1);
+        assert!(Scene::leading([102, 98, 100]).balance().is_empty());
+        let mut scene = Scene::leading([106, 94, 100]);
         let moved: usize = (0..10).map(|_| scene.balance_and_obey()).sum();
         let led = scene.led();
         assert!(
@@ -310,7 +282,7 @@ mod tests {
 
     #[test]
     fn a_store_with_twice_the_weight_leads_twice_as_much() {
-        let mut scene = Scene::new([40, 40, 40]);
+        let mut scene = Scene::leading([40, 40, 40]);
         let mut policy = scene.config.tuning.store(StoreId(2));
         policy.leader_weight = 200;
         scene.config.tuning.decide(StoreId(2), policy);
@@ -321,13 +293,13 @@ mod tests {
         let led = scene.led();
         assert!((58..=62).contains(&led[1]) && led[0].abs_diff(led[2]) <= 1, "{led:?}");
         // Store 2 has slightly less than its share, but one more leader would overshoot it.
-        let few = Scene { config: scene.config, ..Scene::new([2, 2, 2]) };
+        let few = Scene { config: scene.config, ..Scene::leading([2, 2, 2]) };
         assert!(few.balance().is_empty());
     }
 
     #[test]
     fn a_leader_stays_where_its_requests_do_less_harm() {
-        let scene = Scene::new([4, 1, 1]);
+        let scene = Scene::leading([4, 1, 1]);
         let mut flows = Flows::default();
         for second in (0..600).step_by(10) {
             for (id, requests) in (1..).zip([1_000, 1_000, 1_000, 1_000, 5_000, 5_000]) {
@@ -342,7 +314,7 @@ mod tests {
 
     #[test]
     fn while_a_slow_store_hands_its_regions_over_the_others_keep_theirs() {
-        let mut scene = Scene::new([3, 1, 1]);
+        let mut scene = Scene::leading([3, 1, 1]);
         assert_eq!(scene.balance().len(), 1);
         // Store 2 has given a region to store 1, and is about to give one to store 3.
         let slow = StoreStats { is_busy: true, ..Default::default() };
@@ -352,7 +324,7 @@ mod tests {
 
     #[test]
     fn a_transfer_on_its_way_counts_as_done() {
-        let mut scene = Scene::new([2, 0, 2]);
+        let mut scene = Scene::leading([2, 0, 2]);
         let first = scene.balance();
         assert_eq!(first.len(), 1);
         scene.operators.admit(first[0].clone()).unwrap();
@@ -362,7 +334,7 @@ mod tests {
 
     #[test]
     fn a_moved_region_has_a_cooldown() {
-        let mut scene = Scene::new([2, 0, 0]);
+        let mut scene = Scene::leading([2, 0, 0]);
         scene.operators.admit(scene.balance()[0].clone()).unwrap();
         let moved = scene.operators.iter().next().unwrap().region;
         scene.operators.cancel(moved, "for the test", scene.now);
@@ -388,7 +360,7 @@ mod tests {
 
     #[test]
     fn no_leader_is_moved_to_a_witness() {
-        let mut scene = Scene::new([0, 0, 0]);
+        let mut scene = Scene::leading([0, 0, 0]);
         for id in 1..=4 {
             scene.regions.report(Scene::region(id).witness(2).build()).unwrap();
         }
@@ -397,7 +369,7 @@ mod tests {
 
     #[test]
     fn only_a_caught_up_voter_on_a_living_store_gets_a_leader() {
-        let mut scene = Scene::new([0, 0, 0]);
+        let mut scene = Scene::leading([0, 0, 0]);
         for id in 1..=4 {
             let behind = Scene::region(id).pending(2).build();
             scene.regions.report(behind).unwrap();
@@ -412,7 +384,7 @@ mod tests {
 
     #[test]
     fn a_store_that_does_not_respond_is_not_asked_to_give_leaders() {
-        let mut scene = Scene::new([6, 0, 0]);
+        let mut scene = Scene::leading([6, 0, 0]);
         scene.now = scene.now.plus_millis(scene.config.stores.disconnected_after_ms);
         for store in [2, 3] {
             scene.stores.heartbeat(StoreId(store), Default::default(), scene.now, 0);
@@ -424,7 +396,7 @@ mod tests {
 
     #[test]
     fn a_store_with_a_full_disk_sheds_its_leaders_until_it_has_free_space() {
-        let mut scene = Scene::new([4, 4, 4]);
+        let mut scene = Scene::leading([4, 4, 4]);
         let mut rounds = |full: &[u64]| {
             for _ in 0..10 {
                 scene.wait(scene.config.leader_cooldown_ms);

@@ -122,46 +122,23 @@ pub fn split_commands(view: &View<'_>, part: &[Arc<RegionReport>]) -> Vec<Schedu
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::map::{RegionMap, StoreMap};
-    use crate::operator::{OperatorLimits, OperatorSet};
+    use crate::map::RegionMap;
     use crate::schedule::ScheduleConfig;
     use crate::schedule::replicas::audit::{Verdict, verdict};
-    use crate::testing::{constraints, execute_command, labelled, report, rule};
+    use crate::testing::{Scene, constraints, execute_command, labelled, report, rule};
     use esker_model::{KeyRange, RegionId, ReplicaKind, Role, Time};
 
     const BEGIN: Time = Time::from_millis(10_000_000);
 
-    struct Scene {
-        stores: StoreMap,
-        regions: RegionMap,
-        operators: OperatorSet,
-        config: ScheduleConfig,
-        now: Time,
-    }
-
     impl Scene {
         /// Stores with these labels, and a region on the first three.
-        fn new(labels: &[&str]) -> Self {
-            let mut regions = RegionMap::default();
-            regions.report(report(1, "", "").voters(&[1, 2, 3]).build()).unwrap();
-            let config = ScheduleConfig::default();
-            let now = BEGIN.plus_millis(config.place_cooldown_ms);
+        fn labelled(labels: &[&str]) -> Self {
+            let now = BEGIN.plus_millis(ScheduleConfig::default().place_cooldown_ms);
             let mut stores = labelled(labels, BEGIN);
             for id in (1..).map(StoreId).take(labels.len()) {
                 stores.heartbeat(id, Default::default(), now, 0).unwrap();
             }
-            let operators = OperatorSet::new(OperatorLimits::default());
-            Self { stores, regions, operators, config, now }
-        }
-
-        fn view(&self) -> View<'_> {
-            View {
-                stores: &self.stores,
-                regions: &self.regions,
-                operators: &self.operators,
-                config: &self.config,
-                now: self.now,
-            }
+            Self::new(stores, [report(1, "", "").voters(&[1, 2, 3])], now)
         }
 
         fn part(&self) -> Vec<Arc<RegionReport>> {
@@ -194,7 +171,7 @@ mod tests {
 
     #[test]
     fn replicas_move_apart_when_all_stores_have_been_where_they_are_for_a_while() {
-        let mut scene = Scene::new(&["zone=a,host=x", "zone=a,host=x", "zone=b", "zone=c"]);
+        let mut scene = Scene::labelled(&["zone=a,host=x", "zone=a,host=x", "zone=b", "zone=c"]);
         scene.now = Time(scene.now.0 - 1);
         assert_eq!(scene.described(), [""; 0], "more labels may follow");
         scene.now = Time(scene.now.0 + 1);
@@ -211,7 +188,7 @@ mod tests {
         assert_eq!(scene.described(), [""; 0]);
         assert!(is_as_wanted(&scene));
         // With only two zones, three replicas cannot all be isolated.
-        let mut scene = Scene::new(&["zone=a", "zone=b", "zone=b", "zone=a"]);
+        let mut scene = Scene::labelled(&["zone=a", "zone=b", "zone=b", "zone=a"]);
         assert_eq!(scene.described(), [""; 0]);
         assert!(is_as_wanted(&scene));
         scene.config.isolation = Some("zone".to_owned());
@@ -226,7 +203,7 @@ mod tests {
             report(1, "", "").voters(&[1, 2, 3]).down(3, 60),
             report(1, "", "").voters(&[1, 2, 3]).pending(3),
         ] {
-            let mut scene = Scene::new(&labels);
+            let mut scene = Scene::labelled(&labels);
             scene.regions = RegionMap::default();
             scene.regions.report(region.build()).unwrap();
             assert_eq!(scene.described(), [""; 0]);
@@ -235,7 +212,7 @@ mod tests {
 
     #[test]
     fn a_region_is_led_where_its_rule_wants_that_and_balance_leaves_it_there() {
-        let mut scene = Scene::new(&["zone=a", "zone=b", "zone=c"]);
+        let mut scene = Scene::labelled(&["zone=a", "zone=b", "zone=c"]);
         let mut wanted = rule("near", "", "", &[(ReplicaKind::Voter, 3, vec![])]);
         wanted.leaders = constraints("zone=c");
         scene.config.rules.set(wanted).unwrap();
@@ -251,7 +228,7 @@ mod tests {
 
     #[test]
     fn a_region_is_split_where_a_rule_begins_and_ends_unless_it_is_being_changed() {
-        let mut scene = Scene::new(&["", "", "", ""]);
+        let mut scene = Scene::labelled(&["", "", "", ""]);
         let voters = [(ReplicaKind::Voter, 3, vec![])];
         scene.config.rules.set(rule("some", "g", "p", &voters)).unwrap();
         let commands = split_commands(&scene.view(), &scene.part());

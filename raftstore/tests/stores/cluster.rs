@@ -258,6 +258,12 @@ impl Cluster {
         kv.close_like_a_crash();
     }
 
+    /// Crashes a store and starts it again.
+    pub fn restart(&mut self, id: u64) {
+        self.crash(id);
+        self.start(StoreId(id));
+    }
+
     /// Lets everything that is ready happen: turns of all parts, deliveries.
     pub fn settle(&mut self) {
         while self.step() {}
@@ -683,6 +689,31 @@ impl Cluster {
         let witness = Peer::witness(PeerId(self.allocate()), StoreId(store));
         self.admin(region, &Admin::ChangePeers(vec![PeerChange::AddWitness(witness.into())]));
         witness
+    }
+
+    /// A cluster of `stores` stores, with region 1 on the first `replicas` of them.
+    pub fn with_replicas(stores: u64, replicas: u64) -> Self {
+        let mut cluster = Cluster::new(stores);
+        cluster.await_leader(1);
+        for store in 2..=replicas {
+            cluster.add_replica(1, store);
+        }
+        cluster
+    }
+
+    /// Region 1 on stores 1, 2 and 3, led by `store`.
+    pub fn led_by(store: u64) -> Self {
+        let mut cluster = Cluster::replicated();
+        cluster.transfer(1, store);
+        cluster
+    }
+
+    /// Region 1 on stores 1, 2 and 3, led by store 1. Every replica has applied `a` = `1`.
+    pub fn seeded() -> Self {
+        let mut cluster = Cluster::led_by(1);
+        cluster.put("a", "1");
+        cluster.await_agreement(&[1, 2, 3]);
+        cluster
     }
 
     /// Region 1 on stores 1, 2 and 3.

@@ -17,8 +17,7 @@ use crate::cluster::{Cluster, TICK, config};
 
 /// Three replicas, led by store 1, with some data and nothing in flight.
 fn quiet() -> Cluster {
-    let mut cluster = Cluster::replicated();
-    cluster.transfer(1, 1);
+    let mut cluster = Cluster::led_by(1);
     for n in 0..10 {
         cluster.put(&format!("key-{n:02}"), "kept");
     }
@@ -66,8 +65,7 @@ fn replicas_are_equal_whichever_way_they_came_by_their_data() {
     cluster.split(1, &["key-10"]);
     // One gets everything by a snapshot, and one applies a part of its log again.
     cluster.add_replica(1, 4);
-    cluster.crash(2);
-    cluster.start(StoreId(2));
+    cluster.restart(2);
     cluster.run(Duration::from_secs(3));
     assert_eq!(check(&mut cluster, 1), [(1, Same), (2, Same), (3, Same), (4, Same)]);
 }
@@ -84,8 +82,7 @@ fn a_replica_whose_data_was_altered_is_named_serves_nobody_and_is_replaced() {
     assert!(matches!(read.try_recv(), Ok(Err(_))), "it serves");
     cluster.run_until("it has left", |cluster| cluster.region_on(3, 1).is_none());
     // Not even a start brings it back.
-    cluster.crash(3);
-    cluster.start(StoreId(3));
+    cluster.restart(3);
     cluster.run(Duration::from_secs(2));
     assert_eq!(cluster.region_on(3, 1), None);
     cluster.add_replica(1, 3);
@@ -202,9 +199,7 @@ fn a_check_applied_in_a_batch_with_writes_finds_no_corruption() {
 
 #[test]
 fn where_no_majority_is_equal_both_are_named_and_neither_is_touched() {
-    let mut cluster = Cluster::new(2);
-    cluster.await_leader(1);
-    cluster.add_replica(1, 2);
+    let mut cluster = Cluster::with_replicas(2, 2);
     cluster.put("a", "1");
     cluster.await_agreement(&[1, 2]);
     alter(&cluster, 2, "a");
@@ -226,10 +221,7 @@ fn a_replica_that_is_away_is_missing_and_not_waited_for() {
 
 #[test]
 fn a_replica_that_gets_a_snapshot_in_place_of_the_check_is_missing_and_not_waited_for() {
-    let mut cluster = Cluster::new(4);
-    cluster.await_leader(1);
-    cluster.add_replica(1, 2);
-    cluster.add_replica(1, 3);
+    let mut cluster = Cluster::with_replicas(4, 3);
     cluster.transfer(1, 1);
     let location = PeerLocation { peer: PeerId(cluster.allocate()), store: StoreId(4) };
     cluster.slow_snapshots.insert(RegionId(1));

@@ -97,8 +97,7 @@ fn a_first_attempt_that_arrives_late_does_not_overwrite_what_came_after_the_seco
 #[test]
 fn both_attempts_with_anothers_write_between_take_effect_once() {
     for fenced in [false, true] {
-        let mut cluster = Cluster::replicated();
-        cluster.transfer(1, 1);
+        let mut cluster = Cluster::led_by(1);
         let tag = fenced.then(|| cluster.tag(1, LogIndex(0)));
         let first = Attempt::new(&cluster, "k", "A", tag);
         // It reaches the logs of others, and its leader dies before it can say so.
@@ -145,8 +144,7 @@ fn attempts_that_share_an_entry_take_effect_once_and_the_untagged_beside_them_al
 
 #[test]
 fn a_store_that_got_the_region_by_a_snapshot_knows_what_was_applied() {
-    let mut cluster = Cluster::replicated();
-    cluster.transfer(1, 1);
+    let mut cluster = Cluster::led_by(1);
     cluster.isolate(3);
     let late = early_and_later(&mut cluster, true);
     for number in 0..60 {
@@ -161,8 +159,7 @@ fn a_store_that_got_the_region_by_a_snapshot_knows_what_was_applied() {
     late.finish(&mut cluster).expect("it has happened");
     assert_eq!(cluster.get("k").as_deref(), Some("later"));
     // Nor does it forget it with what it did not flush.
-    cluster.crash(3);
-    cluster.start(StoreId(3));
+    cluster.restart(3);
     cluster.transfer(1, 3);
     late.finish(&mut cluster).expect("it has happened");
     assert_eq!(cluster.get("k").as_deref(), Some("later"));
@@ -388,8 +385,7 @@ fn a_compare_and_swap_that_is_repeated_happens_once_and_its_result_is_not_made_u
 
 #[test]
 fn a_removed_replica_deletes_its_dedup_table() {
-    let mut cluster = Cluster::replicated();
-    cluster.transfer(1, 1);
+    let mut cluster = Cluster::led_by(1);
     early_and_later(&mut cluster, true);
     cluster.await_agreement(&[1, 2, 3]);
     let kv = cluster.store(3).handle.engine().clone();

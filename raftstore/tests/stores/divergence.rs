@@ -19,10 +19,7 @@ fn send(cluster: &Cluster, from: u64, term: Term, body: MessageBody) {
 /// Store 3 learns by this message that its last entry is committed, and stops because a later leader
 /// has another. Returns what it wants recorded.
 fn contradict(announce: fn(CommitPoint) -> MessageBody) -> Option<String> {
-    let mut cluster = Cluster::replicated();
-    cluster.transfer(1, 1);
-    cluster.put("a", "1");
-    cluster.await_agreement(&[1, 2, 3]);
+    let mut cluster = Cluster::seeded();
     let region = cluster.region_on(1, 1).unwrap();
     let _response = cluster.start_put(1, &region, "b", "2").unwrap();
     cluster.step();

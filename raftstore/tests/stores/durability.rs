@@ -13,10 +13,7 @@ use crate::cluster::{Cluster, peer};
 
 /// Store 3 had a peer of region 1 and lost it; store 2 is not cut off.
 fn with_a_tombstone_on_store_3() -> Cluster {
-    let mut cluster = Cluster::replicated();
-    cluster.transfer(1, 1);
-    cluster.put("a", "1");
-    cluster.await_agreement(&[1, 2, 3]);
+    let mut cluster = Cluster::seeded();
     let gone = *cluster.region_on(1, 1).unwrap().peer_on(StoreId(3)).unwrap();
     cluster.admin(1, &Admin::ChangePeers(vec![PeerChange::Remove(gone.into())]));
     cluster.run_until("store 3 holds nothing", |cluster| {
@@ -77,8 +74,7 @@ fn a_voter_that_nobody_has_filled_yet_keeps_its_vote_over_a_restart() {
     cluster.isolate(3);
     let first = vote_request(&cluster, on(1), new_peer, 50);
     assert_eq!(asks(&mut cluster, first), Some(true), "an empty voter votes");
-    cluster.crash(3);
-    cluster.start(StoreId(3));
+    cluster.restart(3);
     // It stays in lease for an election timeout after a start.
     cluster.run(Duration::from_secs(3));
     let second = vote_request(&cluster, on(2), new_peer, 50);
@@ -89,8 +85,7 @@ fn a_voter_that_nobody_has_filled_yet_keeps_its_vote_over_a_restart() {
 
 #[test]
 fn a_removal_and_an_addition_on_one_store_in_one_change_admit_the_new_peer() {
-    let mut cluster = Cluster::replicated();
-    cluster.transfer(1, 1);
+    let mut cluster = Cluster::led_by(1);
     cluster.put("a", "1");
     let old = *cluster.region_on(1, 1).unwrap().peer_on(StoreId(3)).unwrap();
     let learner = Peer { role: Role::Learner, ..old };
@@ -106,8 +101,7 @@ fn a_removal_and_an_addition_on_one_store_in_one_change_admit_the_new_peer() {
     // It is a member like any other: it can be promoted, and outlives a restart.
     let voter = Peer { role: Role::Voter, ..new_peer };
     cluster.admin(1, &Admin::ChangePeers(vec![PeerChange::AddVoter(voter.into())]));
-    cluster.crash(3);
-    cluster.start(StoreId(3));
+    cluster.restart(3);
     cluster.put("b", "2");
     cluster.await_agreement(&[1, 2, 3]);
 }
@@ -115,10 +109,7 @@ fn a_removal_and_an_addition_on_one_store_in_one_change_admit_the_new_peer() {
 /// The end of a log is seen from its entries: what another leader has replaced must not come back.
 #[test]
 fn a_truncated_log_suffix_stays_truncated_after_restart() {
-    let mut cluster = Cluster::replicated();
-    cluster.transfer(1, 1);
-    cluster.put("a", "1");
-    cluster.await_agreement(&[1, 2, 3]);
+    let mut cluster = Cluster::seeded();
     let region = cluster.region_on(1, 1).unwrap();
     cluster.isolate(1);
     for _ in 0..8 {
@@ -146,10 +137,7 @@ fn a_truncated_log_suffix_stays_truncated_after_restart() {
 #[test]
 #[should_panic(expected = "claims to lead term")]
 fn a_store_that_sees_two_leaders_of_one_term_stops() {
-    let mut cluster = Cluster::replicated();
-    cluster.transfer(1, 1);
-    cluster.put("a", "1");
-    cluster.await_agreement(&[1, 2, 3]);
+    let mut cluster = Cluster::seeded();
     let region = cluster.region_on(1, 1).unwrap();
     let on = |store| *region.peer_on(StoreId(store)).unwrap();
     let term = cluster.status(3, 1).unwrap().term;

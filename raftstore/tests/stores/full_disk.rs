@@ -43,8 +43,7 @@ fn full(stores: &[u64]) -> RequestError {
 
 #[test]
 fn a_leader_on_a_full_disk_takes_no_data_and_does_everything_else() {
-    let mut cluster = Cluster::replicated();
-    cluster.transfer(1, 1);
+    let mut cluster = Cluster::led_by(1);
     cluster.put("a", "1");
     cluster.put("b", "1");
     fill(&mut cluster, 1);
@@ -76,8 +75,7 @@ fn a_leader_on_a_full_disk_takes_no_data_and_does_everything_else() {
 
 #[test]
 fn a_follower_on_a_full_disk_gets_nothing_while_the_others_decide_and_all_of_it_later() {
-    let mut cluster = Cluster::replicated();
-    cluster.transfer(1, 1);
+    let mut cluster = Cluster::led_by(1);
     fill(&mut cluster, 2);
     let before = cluster.snapshots_carried;
     for n in 0..200 {
@@ -95,8 +93,7 @@ fn a_follower_on_a_full_disk_gets_nothing_while_the_others_decide_and_all_of_it_
 
 #[test]
 fn where_too_many_disks_are_full_nobody_takes_data_and_deletes_are_still_committed() {
-    let mut cluster = Cluster::replicated();
-    cluster.transfer(1, 1);
+    let mut cluster = Cluster::led_by(1);
     cluster.put("a", "1");
     fill(&mut cluster, 2);
     cluster.put("b", "1");
@@ -118,8 +115,7 @@ fn where_too_many_disks_are_full_nobody_takes_data_and_deletes_are_still_committ
 
 #[test]
 fn a_replica_can_be_removed_from_a_full_store_which_gets_its_space_back() {
-    let mut cluster = Cluster::replicated();
-    cluster.transfer(1, 1);
+    let mut cluster = Cluster::led_by(1);
     cluster.put("a", "1");
     fill(&mut cluster, 2);
     cluster.put("b", "1");

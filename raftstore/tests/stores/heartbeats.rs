@@ -20,8 +20,7 @@ fn reported(cluster: &Cluster, store: u64) -> Option<Traffic> {
 
 #[test]
 fn a_new_leader_reports_what_was_written_and_read_since_it_leads() {
-    let mut cluster = Cluster::replicated();
-    cluster.transfer(1, 1);
+    let mut cluster = Cluster::led_by(1);
     for n in 0..50 {
         cluster.put(&format!("key-{n:02}"), "value");
     }

@@ -47,10 +47,7 @@ fn a_cluster_grows_splits_changes_leaders_and_survives_a_crash() {
 
 #[test]
 fn a_store_that_crashes_before_its_log_write_has_promised_nothing() {
-    let mut cluster = Cluster::replicated();
-    cluster.transfer(1, 1);
-    cluster.put("a", "1");
-    cluster.await_agreement(&[1, 2, 3]);
+    let mut cluster = Cluster::seeded();
     // Stores 2 and 3 receive the write, and their disks do not respond.
     for id in [2, 3] {
         cluster.machines.get_mut(&StoreId(id)).unwrap().stuck_disk = true;
@@ -99,8 +96,7 @@ fn acknowledged_writes_survive_the_crash_of_every_store_at_once() {
 
 #[test]
 fn a_replica_whose_log_was_truncated_while_it_was_away_comes_back_by_snapshot() {
-    let mut cluster = Cluster::replicated();
-    cluster.transfer(1, 1);
+    let mut cluster = Cluster::led_by(1);
     for n in 0..20 {
         cluster.put(&format!("old-{n}"), "x");
     }
@@ -116,8 +112,7 @@ fn a_replica_whose_log_was_truncated_while_it_was_away_comes_back_by_snapshot() 
     // And goes on as a member like any other.
     cluster.transfer(1, 3);
     cluster.put("last", "z");
-    cluster.crash(3);
-    cluster.start(StoreId(3));
+    cluster.restart(3);
     cluster.await_agreement(&[1, 2, 3]);
 }
 
@@ -136,8 +131,7 @@ fn leave_store_3_behind_the_log(cluster: &mut Cluster) {
 
 #[test]
 fn a_snapshot_has_the_entries_that_are_applied_in_the_same_turn_as_it_is_taken() {
-    let mut cluster = Cluster::replicated();
-    cluster.transfer(1, 1);
+    let mut cluster = Cluster::led_by(1);
     leave_store_3_behind_the_log(&mut cluster);
     cluster.machines.get_mut(&StoreId(1)).unwrap().stuck_apply = true;
     let region = cluster.region_of(b"a");
@@ -157,23 +151,20 @@ fn a_snapshot_has_the_entries_that_are_applied_in_the_same_turn_as_it_is_taken()
 
 #[test]
 fn a_store_that_crashes_when_a_snapshot_is_installed_and_the_log_does_not_know_starts_again() {
-    let mut cluster = Cluster::replicated();
-    cluster.transfer(1, 1);
+    let mut cluster = Cluster::led_by(1);
     leave_store_3_behind_the_log(&mut cluster);
     let expected = cluster.contents(1);
     cluster.machines.get_mut(&StoreId(3)).unwrap().stuck_disk = true;
     cluster.heal();
     cluster.run_until("store 3 has the data", |cluster| cluster.contents(3) == expected);
-    cluster.crash(3);
-    cluster.start(StoreId(3));
+    cluster.restart(3);
     cluster.put("last", "z");
     cluster.await_agreement(&[1, 2, 3]);
 }
 
 #[test]
 fn leadership_is_not_transferred_to_a_silent_store() {
-    let mut cluster = Cluster::replicated();
-    cluster.transfer(1, 1);
+    let mut cluster = Cluster::led_by(1);
     cluster.put("a", "1");
     cluster.crash(3);
     // The region may be quiescent by then.
@@ -192,8 +183,7 @@ fn leadership_is_not_transferred_to_a_silent_store() {
 
 #[test]
 fn a_transfer_that_meets_another_one_is_to_be_asked_for_again() {
-    let mut cluster = Cluster::replicated();
-    cluster.transfer(1, 1);
+    let mut cluster = Cluster::led_by(1);
     cluster.put("a", "1");
     let region = cluster.region_on(1, 1).unwrap();
     let [mut first, mut second] = [2, 3].map(|store| {
@@ -208,8 +198,7 @@ fn a_transfer_that_meets_another_one_is_to_be_asked_for_again() {
 
 #[tokio::test(start_paused = true)]
 async fn writes_that_meet_a_transfer_are_held_and_sent_again_whole() {
-    let mut cluster = Cluster::replicated();
-    cluster.transfer(1, 1);
+    let mut cluster = Cluster::led_by(1);
     let (region, handle) = (cluster.region_on(1, 1).unwrap(), cluster.store(1).handle.clone());
     // The target does not hear that it is to campaign.
     cluster.broken_links.insert((StoreId(1), StoreId(2)));
@@ -244,8 +233,7 @@ async fn writes_that_meet_a_transfer_are_held_and_sent_again_whole() {
 
 #[test]
 fn a_write_to_a_region_that_was_split_meanwhile_is_refused_with_the_new_regions() {
-    let mut cluster = Cluster::replicated();
-    cluster.transfer(1, 1);
+    let mut cluster = Cluster::led_by(1);
     let before = cluster.region_of(b"a");
     cluster.split(1, &["m"]);
     let mut response = cluster.start_put(1, &before, "a", "1").unwrap();
@@ -260,8 +248,7 @@ fn a_write_to_a_region_that_was_split_meanwhile_is_refused_with_the_new_regions(
 
 #[test]
 fn a_write_that_is_proposed_before_a_split_and_applied_after_it_is_refused_on_every_replica() {
-    let mut cluster = Cluster::replicated();
-    cluster.transfer(1, 1);
+    let mut cluster = Cluster::led_by(1);
     let region = cluster.region_of(b"a");
     let split = Admin::Split {
         keys: vec![bytes::Bytes::from_static(b"m")],
@@ -286,8 +273,7 @@ fn a_write_that_is_proposed_before_a_split_and_applied_after_it_is_refused_on_ev
 
 #[test]
 fn a_deposed_leaders_write_is_never_acknowledged_and_its_caller_learns_that_it_is_gone() {
-    let mut cluster = Cluster::replicated();
-    cluster.transfer(1, 1);
+    let mut cluster = Cluster::led_by(1);
     cluster.put("a", "1");
     cluster.isolate(1);
     let region = cluster.region_of(b"a");

@@ -25,8 +25,7 @@ fn outlast_removal_notices(cluster: &mut Cluster) {
 
 #[test]
 fn a_tombstone_tells_what_is_committed_in_no_term_before_its_own() {
-    let mut cluster = Cluster::replicated();
-    cluster.transfer(1, 1);
+    let mut cluster = Cluster::led_by(1);
     let before = cluster.region_on(1, 1).unwrap();
     remove(&mut cluster, 1, 3);
     cluster.run_until("it has left", |cluster| cluster.region_on(3, 1).is_none());
@@ -56,10 +55,7 @@ fn a_tombstone_tells_what_is_committed_in_no_term_before_its_own() {
 
 #[test]
 fn a_removed_replica_takes_its_data_with_it_and_may_come_back_under_a_new_id() {
-    let mut cluster = Cluster::replicated();
-    cluster.transfer(1, 1);
-    cluster.put("a", "1");
-    cluster.await_agreement(&[1, 2, 3]);
+    let mut cluster = Cluster::seeded();
     remove(&mut cluster, 1, 3);
     cluster.run_until("store 3 holds nothing", |cluster| {
         cluster.region_on(3, 1).is_none() && cluster.contents(3).is_empty()
@@ -71,10 +67,7 @@ fn a_removed_replica_takes_its_data_with_it_and_may_come_back_under_a_new_id() {
 
 #[test]
 fn a_replica_that_was_removed_while_it_was_away_does_not_disturb_and_goes() {
-    let mut cluster = Cluster::replicated();
-    cluster.transfer(1, 1);
-    cluster.put("a", "1");
-    cluster.await_agreement(&[1, 2, 3]);
+    let mut cluster = Cluster::seeded();
     cluster.isolate(3);
     remove(&mut cluster, 1, 3);
     let term = cluster.status(1, 1).unwrap().term;
@@ -85,8 +78,7 @@ fn a_replica_that_was_removed_while_it_was_away_does_not_disturb_and_goes() {
     });
     assert_eq!(cluster.status(1, 1).unwrap().term, term, "the removed replica forced an election");
     // Not even a restart brings it back.
-    cluster.crash(3);
-    cluster.start(StoreId(3));
+    cluster.restart(3);
     cluster.run(Duration::from_secs(5));
     assert_eq!(cluster.region_on(3, 1), None);
 }
@@ -120,8 +112,7 @@ fn a_removal_redone_after_a_crash_keeps_the_data_of_a_later_replica() {
     // The parent leaves again. Of that the engine keeps what was written before the removal.
     remove(&mut cluster, 1, 3);
     cluster.run_until("it has left again", |cluster| cluster.region_on(3, 1).is_none());
-    cluster.crash(3);
-    cluster.start(StoreId(3));
+    cluster.restart(3);
     assert!(cluster.region_on(3, child.0).is_some());
     assert_eq!(cluster.local(3, "b").as_deref(), Some("2"), "the removal took what came later");
     cluster.put("c", "3");
@@ -140,18 +131,14 @@ fn a_store_starts_again_after_one_change_has_exchanged_its_replica() {
     cluster.run_until("the first has left", |cluster| {
         cluster.region_on(3, 1).is_none_or(|region| region.peer(gone.id).is_none())
     });
-    cluster.crash(3);
-    cluster.start(StoreId(3));
+    cluster.restart(3);
     cluster.put("x", "2");
     cluster.run_until("the second has the data", |cluster| cluster.contents(3).contains_key("x"));
 }
 
 #[test]
 fn a_replica_that_was_removed_while_all_that_it_knows_were_replaced_goes() {
-    let mut cluster = Cluster::new(4);
-    cluster.await_leader(1);
-    cluster.add_replica(1, 2);
-    cluster.add_replica(1, 3);
+    let mut cluster = Cluster::with_replicas(4, 3);
     cluster.put("a", "1");
     cluster.await_agreement(&[1, 2, 3]);
     cluster.isolate(3);
@@ -172,10 +159,7 @@ fn a_replica_that_was_removed_while_all_that_it_knows_were_replaced_goes() {
 
 #[test]
 fn a_replica_that_was_removed_after_all_that_it_knows_had_left_goes_when_it_is_told_whom_to_ask() {
-    let mut cluster = Cluster::new(5);
-    cluster.await_leader(1);
-    cluster.add_replica(1, 2);
-    cluster.add_replica(1, 3);
+    let mut cluster = Cluster::with_replicas(5, 3);
     cluster.await_agreement(&[1, 2, 3]);
     cluster.crash(3);
     let members = vec![cluster.add_replica(1, 4), cluster.add_replica(1, 5)];
@@ -214,8 +198,7 @@ fn a_region_that_was_split_off_one_that_left_the_store_survives_a_crash() {
     cluster.run_until("store 3 has the child", |cluster| cluster.contents(3).len() == 2);
     remove(&mut cluster, 1, 3);
     cluster.run_until("the parent has left store 3", |cluster| cluster.region_on(3, 1).is_none());
-    cluster.crash(3);
-    cluster.start(StoreId(3));
+    cluster.restart(3);
     assert!(cluster.region_on(3, child.0).is_some(), "the child left with its parent");
     assert_eq!(cluster.region_on(3, 1), None);
     cluster.run_until("store 3 has what was written", |cluster| cluster.contents(3).len() == 2);
@@ -258,8 +241,7 @@ fn hear_of_a_region_that_left(config: StoreConfig, restarts: bool) -> Cluster {
     cluster.run(Duration::from_secs(1));
     cluster.isolate(3);
     if restarts {
-        cluster.crash(3);
-        cluster.start(StoreId(3));
+        cluster.restart(3);
     }
     let mut arrived = 0;
     for message in carried.into_iter().filter(|message| message.address.to.store == StoreId(3)) {
@@ -277,8 +259,7 @@ fn hear_of_a_region_that_left(config: StoreConfig, restarts: bool) -> Cluster {
 
 #[test]
 fn a_learner_that_was_removed_while_it_was_away_goes_too_although_it_never_campaigns() {
-    let mut cluster = Cluster::replicated();
-    cluster.transfer(1, 1);
+    let mut cluster = Cluster::led_by(1);
     cluster.put("a", "1");
     let me = *cluster.region_on(1, 1).unwrap().peer_on(StoreId(3)).unwrap();
     let learner = Peer { role: Role::Learner, ..me };
@@ -297,8 +278,7 @@ fn a_learner_that_was_removed_while_it_was_away_goes_too_although_it_never_campa
 
 #[test]
 fn a_replica_that_left_and_came_back_under_a_new_id_while_it_was_away_is_replaced() {
-    let mut cluster = Cluster::replicated();
-    cluster.transfer(1, 1);
+    let mut cluster = Cluster::led_by(1);
     cluster.put("a", "1");
     cluster.isolate(3);
     remove(&mut cluster, 1, 3);
@@ -345,8 +325,7 @@ fn a_replica_moves_in_one_joint_change_under_writes() {
 
 #[test]
 fn a_leader_may_remove_itself() {
-    let mut cluster = Cluster::replicated();
-    cluster.transfer(1, 1);
+    let mut cluster = Cluster::led_by(1);
     cluster.put("a", "1");
     let me = *cluster.region_on(1, 1).unwrap().peer_on(StoreId(1)).unwrap();
     let handle = cluster.store(1).handle.clone();
@@ -391,8 +370,7 @@ fn the_last_peer_is_not_stuck_when_the_leader_that_left_did_not_tell_it_of_the_c
 
 #[test]
 fn a_split_that_a_follower_applies_late_loses_neither_data_nor_its_first_election() {
-    let mut cluster = Cluster::replicated();
-    cluster.transfer(1, 1);
+    let mut cluster = Cluster::led_by(1);
     for n in 0..20 {
         cluster.put(&format!("k{n:02}"), "v");
     }
@@ -461,8 +439,7 @@ fn a_split_that_is_applied_late_does_not_bring_back_a_replica_that_has_left() {
         "nobody's range"
     );
     // Nor does a restart bring it back, and a later replica finds its place free.
-    cluster.crash(3);
-    cluster.start(StoreId(3));
+    cluster.restart(3);
     cluster.run(TICK);
     assert_eq!(cluster.region_on(3, child), None);
     cluster.add_replica(child, 3);
@@ -537,8 +514,7 @@ fn a_crash_does_not_create_the_replica_that_a_late_split_has_left_out() {
         cluster.region_on(3, grandchild).is_some()
     });
 
-    cluster.crash(3);
-    cluster.start(StoreId(3));
+    cluster.restart(3);
     assert_eq!(cluster.region_on(3, child), None, "the removed replica is back");
     cluster.heal();
     cluster.await_agreement(&[1, 2, 3]);

@@ -15,8 +15,7 @@ use crate::cluster::{Cluster, bytes, config, value};
 
 #[test]
 fn a_leader_serves_reads_locally_only_under_a_lease() {
-    let mut cluster = Cluster::replicated();
-    cluster.transfer(1, 1);
+    let mut cluster = Cluster::led_by(1);
     cluster.put("a", "1");
     let region = cluster.region_of(b"a");
     assert!(cluster.store(1).handle.holds_lease(RegionId(1)));
@@ -34,8 +33,7 @@ fn a_leader_serves_reads_locally_only_under_a_lease() {
 
 #[test]
 fn a_deposed_leader_serves_no_reads() {
-    let mut cluster = Cluster::replicated();
-    cluster.transfer(1, 1);
+    let mut cluster = Cluster::led_by(1);
     cluster.put("a", "1");
     let region = cluster.region_of(b"a");
     cluster.isolate(1);
@@ -95,10 +93,7 @@ fn a_read_that_waits_while_its_leader_is_deposed_is_not_confirmed_by_the_next_on
 
 #[test]
 fn a_new_leader_serves_no_lease_reads_before_it_has_applied_what_its_predecessor_acknowledged() {
-    let mut cluster = Cluster::replicated();
-    cluster.transfer(1, 1);
-    cluster.put("a", "1");
-    cluster.await_agreement(&[1, 2, 3]);
+    let mut cluster = Cluster::seeded();
     // Store 2 has the next write in its log, and is slow to apply it.
     cluster.machines.get_mut(&StoreId(2)).unwrap().stuck_apply = true;
     cluster.put("a", "2");
@@ -117,8 +112,7 @@ fn a_new_leader_serves_no_lease_reads_before_it_has_applied_what_its_predecessor
 
 #[test]
 fn a_lease_does_not_outlive_a_transfer() {
-    let mut cluster = Cluster::replicated();
-    cluster.transfer(1, 1);
+    let mut cluster = Cluster::led_by(1);
     cluster.put("a", "1");
     let region = cluster.region_of(b"a");
     // The old leader hears nothing of the election that it asks for.
@@ -173,8 +167,7 @@ fn replaced_while_cut_off(cluster: &mut Cluster) {
 
 #[test]
 fn a_reader_that_is_held_up_gets_nothing_from_a_store_that_was_deposed_and_took_a_snapshot() {
-    let mut cluster = Cluster::replicated();
-    cluster.transfer(1, 1);
+    let mut cluster = Cluster::led_by(1);
     cluster.put("a", "1");
     let found = read_while(&mut cluster, |_| ()).expect("nothing happened");
     assert_eq!(value(&found, "a").as_deref(), Some("1"));
@@ -194,8 +187,7 @@ fn a_reader_that_is_held_up_gets_nothing_from_a_store_that_was_deposed_and_took_
 
 #[test]
 fn a_reader_that_is_held_up_gets_nothing_under_the_lease_of_an_earlier_term() {
-    let mut cluster = Cluster::replicated();
-    cluster.transfer(1, 1);
+    let mut cluster = Cluster::led_by(1);
     cluster.put("a", "1");
     let found = read_while(&mut cluster, |cluster| {
         let before = cluster.snapshots_carried;
@@ -212,8 +204,7 @@ fn a_reader_that_is_held_up_gets_nothing_under_the_lease_of_an_earlier_term() {
 
 #[test]
 fn a_reader_that_is_held_up_gets_nothing_of_a_region_that_left_its_store() {
-    let mut cluster = Cluster::replicated();
-    cluster.transfer(1, 1);
+    let mut cluster = Cluster::led_by(1);
     cluster.put("a", "1");
     let found = read_while(&mut cluster, |cluster| {
         let region = cluster.region_on(1, 1).unwrap();
@@ -228,10 +219,7 @@ fn a_reader_that_is_held_up_gets_nothing_of_a_region_that_left_its_store() {
 
 #[test]
 fn a_leader_that_has_not_applied_a_split_serves_no_lease_reads_of_what_it_gave_away() {
-    let mut cluster = Cluster::replicated();
-    cluster.transfer(1, 1);
-    cluster.put("a", "1");
-    cluster.await_agreement(&[1, 2, 3]);
+    let mut cluster = Cluster::seeded();
     let region = cluster.region_of(b"a");
     // The left part becomes region 50. The others apply the split, store 1 does not.
     cluster.machines.get_mut(&StoreId(1)).unwrap().stuck_apply = true;
@@ -262,10 +250,7 @@ fn a_leader_that_has_not_applied_a_split_serves_no_lease_reads_of_what_it_gave_a
 
 #[test]
 fn a_leader_whose_split_is_refused_when_it_is_applied_reads_under_its_lease_again() {
-    let mut cluster = Cluster::replicated();
-    cluster.transfer(1, 1);
-    cluster.put("a", "1");
-    cluster.await_agreement(&[1, 2, 3]);
+    let mut cluster = Cluster::seeded();
     let region = cluster.region_of(b"a");
     let split = |child: u64| {
         let peers = [1, 2, 3].map(|n| PeerId(child + n)).to_vec();
@@ -294,8 +279,7 @@ fn a_leader_whose_split_is_refused_when_it_is_applied_reads_under_its_lease_agai
 
 #[test]
 fn a_follower_serves_a_replica_read_after_asking_the_leader() {
-    let mut cluster = Cluster::replicated();
-    cluster.transfer(1, 1);
+    let mut cluster = Cluster::led_by(1);
     cluster.put("a", "1");
     let region = cluster.region_of(b"a");
     let context = RequestContext { replica_read: true, ..Cluster::context(&region) };
@@ -314,10 +298,7 @@ fn a_follower_serves_a_replica_read_after_asking_the_leader() {
 
 #[test]
 fn a_follower_shows_nothing_that_its_leader_would_not_show_under_its_lease() {
-    let mut cluster = Cluster::replicated();
-    cluster.transfer(1, 1);
-    cluster.put("a", "1");
-    cluster.await_agreement(&[1, 2, 3]);
+    let mut cluster = Cluster::seeded();
     // The leader commits the next write and is slow to apply it; store 2 is not.
     cluster.machines.get_mut(&StoreId(1)).unwrap().stuck_apply = true;
     let region = cluster.region_of(b"a");
@@ -343,8 +324,7 @@ fn a_follower_shows_nothing_that_its_leader_would_not_show_under_its_lease() {
 #[test]
 fn a_follower_that_is_ahead_asks_its_leader_once_more_and_waits_for_no_heartbeat() {
     for is_leader_stalled in [false, true] {
-        let mut cluster = Cluster::replicated();
-        cluster.transfer(1, 1);
+        let mut cluster = Cluster::led_by(1);
         cluster.put("a", "1");
         cluster.machines.get_mut(&StoreId(1)).unwrap().stuck_apply = true;
         let region = cluster.region_of(b"a");
@@ -380,8 +360,7 @@ fn a_follower_that_is_ahead_asks_its_leader_once_more_and_waits_for_no_heartbeat
 
 #[test]
 fn a_request_for_another_peer_or_region_is_told_so() {
-    let mut cluster = Cluster::replicated();
-    cluster.transfer(1, 1);
+    let mut cluster = Cluster::led_by(1);
     let region = cluster.region_of(b"a");
     let context = RequestContext { peer: Some(PeerId(77)), ..Cluster::context(&region) };
     let mut response = cluster.start_read(1, &region, context);
@@ -415,8 +394,7 @@ fn a_message_is_never_taken_with_a_time_from_before_it_came() {
     // A follower promises its leader not to vote for another for a while from when it heard of it.
     // Counted from an earlier moment, the promise could end before the lease that stays quiescent
     // it.
-    let mut cluster = Cluster::replicated();
-    cluster.transfer(1, 1);
+    let mut cluster = Cluster::led_by(1);
     cluster.run(Duration::from_secs(1));
     let region = cluster.region_on(2, 1).unwrap();
     let on = |store| *region.peer_on(StoreId(store)).unwrap();
@@ -449,8 +427,7 @@ fn a_message_is_never_taken_with_a_time_from_before_it_came() {
 
 #[test]
 fn a_store_with_a_full_inbox_says_that_it_is_busy_and_goes_on() {
-    let mut cluster = Cluster::replicated();
-    cluster.transfer(1, 1);
+    let mut cluster = Cluster::led_by(1);
     let region = cluster.region_of(b"a");
     // Nobody takes a turn meanwhile.
     let mut responses = Vec::new();

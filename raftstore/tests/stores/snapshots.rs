@@ -143,8 +143,7 @@ fn the_other_regions_of_an_apply_worker_go_on_while_a_snapshot_is_put_in_place()
 /// The split's result would replace the snapshot's claim to its range, which another region could then take.
 #[test]
 fn a_replica_accepts_no_snapshot_while_it_applies_a_split() {
-    let mut cluster = Cluster::replicated();
-    cluster.transfer(1, 1);
+    let mut cluster = Cluster::led_by(1);
     cluster.await_agreement(&[1, 2, 3]);
     cluster.machines.get_mut(&StoreId(3)).unwrap().stuck_apply = true;
     cluster.split(1, &["m"]);
@@ -177,8 +176,7 @@ fn a_store_that_crashes_before_a_snapshot_is_put_in_place_gets_another() {
     let before = cluster.snapshots_carried;
     add_learner(&mut cluster);
     cluster.run_until("a snapshot has come", |cluster| cluster.snapshots_carried > before);
-    cluster.crash(3);
-    cluster.start(StoreId(3));
+    cluster.restart(3);
     assert_eq!(cluster.region_on(3, 1), None);
     cluster.put("c", "v");
     cluster

@@ -64,8 +64,7 @@ fn commit_without_telling(cluster: &mut Cluster, store: u64) {
 
 /// Region 1 on three stores, which store 1 leads.
 fn three() -> Cluster {
-    let mut cluster = Cluster::replicated();
-    cluster.transfer(1, 1);
+    let mut cluster = Cluster::led_by(1);
     cluster.put("a", "1");
     cluster.put("z", "1");
     cluster.await_agreement(&[1, 2, 3]);
@@ -112,8 +111,7 @@ fn a_recovery_that_a_crash_interrupts_is_finished_by_the_next() {
     for turns in (1..=25).step_by(2) {
         let mut cluster = survivor();
         recover_for(&mut cluster, turns, 1, &[3]);
-        cluster.crash(3);
-        cluster.start(StoreId(3));
+        cluster.restart(3);
         recover(&mut cluster, 1, &[3]);
         assert_eq!(cluster.get("b").as_deref(), Some("2"), "after {turns} turns");
         assert_eq!(cluster.region_on(3, 1).unwrap().peers.len(), 1);
@@ -137,11 +135,7 @@ fn a_lost_replica_that_comes_back_after_all_learns_that_it_was_removed() {
 
 #[test]
 fn two_survivors_end_with_the_more_complete_log() {
-    let mut cluster = Cluster::new(5);
-    cluster.await_leader(1);
-    for store in 2..=5 {
-        cluster.add_replica(1, store);
-    }
+    let mut cluster = Cluster::with_replicas(5, 5);
     cluster.transfer(1, 1);
     cluster.put("a", "1");
     cluster.await_agreement(&[1, 2, 3, 4, 5]);
@@ -164,11 +158,7 @@ fn two_survivors_end_with_the_more_complete_log() {
 
 #[test]
 fn the_log_of_the_source_replaces_one_that_ends_in_a_later_term() {
-    let mut cluster = Cluster::new(5);
-    cluster.await_leader(1);
-    for store in 2..=5 {
-        cluster.add_replica(1, store);
-    }
+    let mut cluster = Cluster::with_replicas(5, 5);
     cluster.transfer(1, 1);
     cluster.put("a", "1");
     cluster.await_agreement(&[1, 2, 3, 4, 5]);
@@ -214,10 +204,7 @@ fn a_learner_that_is_left_becomes_the_only_voter() {
 
 #[test]
 fn a_survivor_in_the_middle_of_a_joint_change_leaves_it() {
-    let mut cluster = Cluster::new(4);
-    cluster.await_leader(1);
-    cluster.add_replica(1, 2);
-    cluster.add_replica(1, 3);
+    let mut cluster = Cluster::with_replicas(4, 3);
     cluster.transfer(1, 1);
     let learner = Peer { role: Role::Learner, ..peer(cluster.allocate(), 4) };
     cluster.admin(1, &Admin::ChangePeers(vec![PeerChange::AddLearner(learner.into())]));
@@ -294,8 +281,7 @@ fn keys_of_which_nothing_is_left_get_an_empty_region() {
     create(&mut cluster, &region).unwrap();
     assert_eq!(cluster.get("a"), None);
     cluster.put("a", "2");
-    cluster.crash(2);
-    cluster.start(StoreId(2));
+    cluster.restart(2);
     assert_eq!(cluster.get("a").as_deref(), Some("2"));
     let other = Region { id: RegionId(60), ..region };
     let outcome = create(&mut cluster, &other);
@@ -304,10 +290,7 @@ fn keys_of_which_nothing_is_left_get_an_empty_region() {
 
 #[test]
 fn a_witness_with_the_most_complete_log_gives_it_to_a_survivor_with_data() {
-    let mut cluster = Cluster::new(5);
-    cluster.await_leader(1);
-    cluster.add_replica(1, 2);
-    cluster.add_replica(1, 3);
+    let mut cluster = Cluster::with_replicas(5, 3);
     cluster.add_replica(1, 5);
     cluster.add_witness(1, 4);
     cluster.transfer(1, 1);
@@ -391,9 +374,7 @@ fn a_new_witness_shows_that_it_is_ahead_of_its_log_and_the_region_goes_on_withou
 
 #[test]
 fn a_witness_gives_its_log_to_a_learner_where_no_other_data_is_left() {
-    let mut cluster = Cluster::new(4);
-    cluster.await_leader(1);
-    cluster.add_replica(1, 2);
+    let mut cluster = Cluster::with_replicas(4, 2);
     cluster.add_witness(1, 3);
     cluster.transfer(1, 1);
     cluster.put("a", "1");
@@ -440,9 +421,7 @@ fn a_witness_gives_its_log_to_a_learner_where_the_other_voter_is_too_far_behind(
 
 #[test]
 fn a_witness_that_is_left_alone_makes_place_for_an_empty_region() {
-    let mut cluster = Cluster::new(3);
-    cluster.await_leader(1);
-    cluster.add_replica(1, 2);
+    let mut cluster = Cluster::with_replicas(3, 2);
     cluster.add_witness(1, 3);
     cluster.put("a", "1");
     cluster.run_until("store 3 has the witness", |cluster| cluster.region_on(3, 1).is_some());
@@ -463,19 +442,14 @@ fn a_witness_that_is_left_alone_makes_place_for_an_empty_region() {
     assert_eq!(cluster.get("a"), None);
     cluster.put("a", "2");
     drop(handle);
-    cluster.crash(3);
-    cluster.start(StoreId(3));
+    cluster.restart(3);
     assert_eq!(cluster.get("a").as_deref(), Some("2"));
 }
 
 /// Store 4 removes the lost members of the source, and then commits the merge. So it tells store 5 of later members.
 #[test]
 fn a_survivor_keeps_the_source_of_a_merge_that_a_recovery_commits() {
-    let mut cluster = Cluster::new(5);
-    cluster.await_leader(1);
-    for store in 2..=5 {
-        cluster.add_replica(1, store);
-    }
+    let mut cluster = Cluster::with_replicas(5, 5);
     cluster.put("a", "1");
     let parts = cluster.split(1, &["m"]);
     let (source, target) = (parts[0].id, parts[1].id);

@@ -28,8 +28,7 @@ use crate::cluster::{Cluster, bytes, peer};
 
 /// Three replicas, led by store 1, with some data and nothing in flight.
 fn quiet() -> Cluster {
-    let mut cluster = Cluster::replicated();
-    cluster.transfer(1, 1);
+    let mut cluster = Cluster::led_by(1);
     for n in 0..20 {
         cluster.put(&format!("key-{n:02}"), "kept");
     }

@@ -165,8 +165,7 @@ fn a_new_leader_has_the_witness_forget_what_an_earlier_one_truncated_alone() {
     let mut cluster = with_witness(3);
     let lacks = leave_behind(&mut cluster);
     cluster.run(Duration::from_secs(10));
-    cluster.crash(1);
-    cluster.start(StoreId(1));
+    cluster.restart(1);
     cluster.run_until("store 1 leads again", |cluster| cluster.leader(1) == Some(1));
     cluster.run(Duration::from_secs(10));
     assert!(cluster.status(3, 1).unwrap().first <= lacks, "store 2 may still need it");
@@ -595,8 +594,7 @@ fn a_witness_that_crashes_at_any_point_of_its_beginning_goes_on() {
             if is_flushed {
                 cluster.store(3).handle.engine().persist().unwrap();
             }
-            cluster.crash(3);
-            cluster.start(StoreId(3));
+            cluster.restart(3);
             await_log(&mut cluster, 1, 3);
             cluster.crash(1);
             cluster.put("a", "2");
@@ -620,8 +618,7 @@ fn a_witness_whose_store_flushed_nothing_has_its_regions_after_a_crash() {
     // Region 1 leaves store 3 before the crash, and the other part stays.
     exchange(&mut cluster, 3, 4);
     cluster.run_until("it has left", |cluster| cluster.region_on(3, 1).is_none());
-    cluster.crash(3);
-    cluster.start(StoreId(3));
+    cluster.restart(3);
     assert_eq!(cluster.region_on(3, 1), None);
     let other = parts.into_iter().find(|region| *region != 1).unwrap();
     assert!(cluster.region_on(3, other).unwrap().has_witness_on(StoreId(3)));
@@ -669,8 +666,7 @@ fn a_witness_whose_log_began_anew_before_a_crash_starts_again() {
     await_log(&mut cluster, 1, 3);
     assert!(cluster.snapshots_carried > carried, "it came without a second snapshot");
     assert_eq!(cluster.status(1, 1).unwrap().applied, before, "the region is another by now");
-    cluster.crash(3);
-    cluster.start(StoreId(3));
+    cluster.restart(3);
     await_log(&mut cluster, 1, 3);
     cluster.crash(1);
     cluster.put("a", "2");

@@ -1,34 +1,17 @@
 //! Tests of the merge checker.
 
 use super::*;
-use crate::map::{RegionMap, StoreMap};
-use crate::operator::{OperatorLimits, OperatorSet};
-use crate::schedule::ScheduleConfig;
-use crate::testing::{ReportBuilder, execute_command, report, rule, stores};
+use crate::testing::{ReportBuilder, Scene, execute_command, peers_after, report, rule, stores};
 use esker_model::limits::KEYS_TOP;
 use esker_model::{Action, KeyRange, ReplicaCounts, ReplicaKind, Role, Time};
 
 const BEGIN: Time = Time::from_millis(10_000_000);
 const MIB: u64 = 1 << 20;
 
-struct Scene {
-    stores: StoreMap,
-    regions: RegionMap,
-    operators: OperatorSet,
-    config: ScheduleConfig,
-    now: Time,
-}
-
 impl Scene {
     /// Five stores, and regions that were reported at the start of the placement leader's term.
-    fn new(regions: impl IntoIterator<Item = ReportBuilder>) -> Self {
-        let mut scene = Self {
-            stores: stores(5, BEGIN),
-            regions: RegionMap::default(),
-            operators: OperatorSet::new(OperatorLimits::default()),
-            config: ScheduleConfig::default(),
-            now: BEGIN,
-        };
+    fn of_five(regions: impl IntoIterator<Item = ReportBuilder>) -> Self {
+        let mut scene = Self::new(stores(5, BEGIN), [], BEGIN);
         scene.regions.advance(BEGIN);
         for region in regions {
             scene.regions.report(region.build()).unwrap();
@@ -37,42 +20,23 @@ impl Scene {
     }
 
     /// Advances the time, keeping the stores alive.
-    fn wait(&mut self, millis: u64) {
+    fn advance(&mut self, millis: u64) {
         self.now = self.now.plus_millis(millis);
         self.stores = stores(5, self.now);
         self.regions.advance(self.now);
     }
 
-    fn view(&self) -> View<'_> {
-        View {
-            stores: &self.stores,
-            regions: &self.regions,
-            operators: &self.operators,
-            config: &self.config,
-            now: self.now,
-        }
-    }
-
     /// The plan of a merge, or why there is none.
     fn plan(&self, region: u64, into: u64) -> Result<Operator, MergeError> {
-        let mut next = 1_000;
-        let mut fresh = || {
-            next += 1;
-            Some(PeerId(next))
-        };
-        plan(&self.view(), RegionId(region), RegionId(into), "asked for", &mut fresh)
+        plan(&self.view(), RegionId(region), RegionId(into), "asked for", &mut peers_after(1_000))
     }
 
     fn proposal(&self) -> Option<Operator> {
         let part = self.regions.scan(&KeyRange::all(), usize::MAX);
-        let mut next = 1_000;
-        small_neighbours(&self.view(), &part, &mut || {
-            next += 1;
-            Some(PeerId(next))
-        })
+        small_neighbours(&self.view(), &part, &mut peers_after(1_000))
     }
 
-    fn proposed(&self) -> Option<String> {
+    fn merge(&self) -> Option<String> {
         self.proposal().map(|operator| operator.to_string())
     }
 }
@@ -119,17 +83,17 @@ fn what_cannot_be_merged_is_refused_with_the_reason() {
         ),
     ];
     for (regions, expected) in cases {
-        let refused = Scene::new(regions).plan(1, 2).unwrap_err();
+        let refused = Scene::of_five(regions).plan(1, 2).unwrap_err();
         assert_eq!(refused.to_string(), expected);
     }
-    let whole = Scene::new([left(), right()]);
+    let whole = Scene::of_five([left(), right()]);
     assert_eq!(whole.plan(1, 1).unwrap_err(), MergeError::NotNeighbours);
 }
 
 #[test]
 fn a_region_with_a_learner_that_a_user_wants_is_not_merged() {
     let with_learner = on_three(1, "", "m").with(4, Role::Learner);
-    let mut scene = Scene::new([with_learner, on_three(2, "m", "")]);
+    let mut scene = Scene::of_five([with_learner, on_three(2, "m", "")]);
     let wanted = ReplicaCounts { voters: 3, learners: 1, witnesses: 0 };
     scene.config.choose(&KeyRange::new(Bytes::new(), Some("m".into())).unwrap(), wanted);
     for (region, into) in [(1, 2), (2, 1)] {
@@ -141,7 +105,7 @@ fn a_region_with_a_learner_that_a_user_wants_is_not_merged() {
 #[test]
 fn bounds_on_which_clients_rely_stay() {
     for bound in bounds::of_keyspace(0).into_iter().chain([Bytes::from_static(&KEYS_TOP)]) {
-        let mut scene = Scene::new([]);
+        let mut scene = Scene::of_five([]);
         let (mut left, mut right) = (on_three(1, "", "m").build(), on_three(2, "m", "").build());
         left.region.range = KeyRange::new(Bytes::new(), Some(bound.clone())).unwrap();
         right.region.range = KeyRange::from(bound);
@@ -156,7 +120,7 @@ fn bounds_on_which_clients_rely_stay() {
 
 #[test]
 fn regions_with_different_rules_stay_apart() {
-    let mut scene = Scene::new([on_three(1, "", "m"), on_three(2, "m", "")]);
+    let mut scene = Scene::of_five([on_three(1, "", "m"), on_three(2, "m", "")]);
     assert!(scene.plan(1, 2).is_ok());
     let voters = [(ReplicaKind::Voter, 3, vec![])];
     scene.config.rules.set(rule("low", "", "m", &voters)).unwrap();
@@ -165,7 +129,7 @@ fn regions_with_different_rules_stay_apart() {
 
 #[test]
 fn regions_that_want_different_numbers_of_replicas_stay_apart() {
-    let mut scene = Scene::new([on_three(1, "", "m"), on_three(2, "m", "")]);
+    let mut scene = Scene::of_five([on_three(1, "", "m"), on_three(2, "m", "")]);
     scene.stores = stores(3, scene.now);
     let right = on_three(2, "m", "").build().region.range;
     let mut wanted = scene.config.wanted(&right);
@@ -178,7 +142,7 @@ fn regions_that_want_different_numbers_of_replicas_stay_apart() {
 fn both_regions_are_left_alone_while_one_is_merged() {
     let parts = [("", "d"), ("d", "m"), ("m", "")];
     let regions = (1..).zip(parts).map(|(id, (start, end))| on_three(id, start, end));
-    let mut scene = Scene::new(regions);
+    let mut scene = Scene::of_five(regions);
     scene.operators.admit(scene.plan(1, 2).unwrap()).unwrap();
     for (region, into) in [(1, 2), (2, 1), (2, 3), (3, 2)] {
         let refused = scene.plan(region, into).unwrap_err();
@@ -207,7 +171,7 @@ fn wherever_two_regions_lie_one_moves_to_the_other_with_all_its_voters_and_is_me
     for layout @ (ours, from, theirs, to) in ways.flat_map(leaders) {
         let left = report(1, "", "m").voters(&ours).leader(from);
         let right = report(2, "m", "").voters(&theirs).leader(to);
-        let mut scene = Scene::new([left, right]);
+        let mut scene = Scene::of_five([left, right]);
         let operator = scene.plan(1, 2).unwrap();
         let region = moved(&mut scene, operator, &format!("{layout:?}"));
         assert_eq!(
@@ -252,7 +216,7 @@ fn a_witness_moves_to_the_witness_of_the_neighbour() {
         for theirs in threes().into_iter().flat_map(permutations) {
             let layout = format!("from {ours:?} to {theirs:?}");
             let parts = [region(1, "", "m", ours), region(2, "m", "", theirs)];
-            let mut scene = Scene::new(parts);
+            let mut scene = Scene::of_five(parts);
             let is_taken = ours[..2].contains(&theirs[2]) || theirs[..2].contains(&ours[2]);
             let planned = scene.plan(1, 2);
             if is_taken {
@@ -275,7 +239,7 @@ fn a_witness_moves_to_the_witness_of_the_neighbour() {
 fn a_merge_ends_when_the_neighbour_moves_away_or_needs_repair() {
     let left = || on_three(1, "", "m");
     let right = || on_three(2, "m", "");
-    let mut scene = Scene::new([left(), right()]);
+    let mut scene = Scene::of_five([left(), right()]);
     let operator = scene.plan(1, 2).unwrap();
     assert_eq!(obstacle(&scene.view(), &operator), None);
     let cases = [
@@ -295,27 +259,27 @@ fn a_merge_ends_when_the_neighbour_moves_away_or_needs_repair() {
 #[test]
 fn small_regions_that_are_hardly_used_are_merged_after_an_hour() {
     let parts = || [on_three(1, "", "m").size(MIB), on_three(2, "m", "").size(2 * MIB)];
-    let mut scene = Scene::new(parts());
+    let mut scene = Scene::of_five(parts());
     let hour = scene.config.merge_cooldown_ms;
-    scene.wait(hour - 1);
-    assert_eq!(scene.proposed(), None);
-    scene.wait(1);
+    scene.advance(hour - 1);
+    assert_eq!(scene.merge(), None);
+    scene.advance(1);
     let merge = "region 1: it is small and hardly used: merge into region 2";
-    assert_eq!(scene.proposed().as_deref(), Some(merge));
+    assert_eq!(scene.merge().as_deref(), Some(merge));
     scene.config.merge_below = 0;
-    assert_eq!(scene.proposed(), None, "it is turned off");
+    assert_eq!(scene.merge(), None, "it is turned off");
     scene.config.merge_below = MIB;
-    assert_eq!(scene.proposed(), None, "a mebibyte is not below a mebibyte");
+    assert_eq!(scene.merge(), None, "a mebibyte is not below a mebibyte");
     scene.config.merge_below = 2 * MIB;
-    assert!(scene.proposed().is_some());
+    assert!(scene.merge().is_some());
 
     // The region was in use.
     let [mut used, _] = parts().map(ReportBuilder::build);
     used.traffic.keys_read = 1_000;
     scene.regions.report(used).unwrap();
-    assert_eq!(scene.proposed(), None);
-    scene.wait(hour / IDLE_PERIOD_DIVISOR);
-    assert!(scene.proposed().is_some());
+    assert_eq!(scene.merge(), None);
+    scene.advance(hour / IDLE_PERIOD_DIVISOR);
+    assert!(scene.merge().is_some());
 
     // A merge is abandoned, and afterwards the region's leader moves.
     scene.operators.admit(scene.proposal().unwrap()).unwrap();
@@ -325,16 +289,16 @@ fn small_regions_that_are_hardly_used_are_merged_after_an_hour() {
     let moved = Operator::plan(&region, OperatorKind::Leader, why, away, scene.now);
     scene.operators.admit(moved).unwrap();
     scene.operators.cancel(RegionId(1), "for the test", scene.now);
-    assert_eq!(scene.proposed(), None);
-    scene.wait(hour);
-    assert!(scene.proposed().is_some());
+    assert_eq!(scene.merge(), None);
+    scene.advance(hour);
+    assert!(scene.merge().is_some());
 
     // Its neighbour was split.
     scene.regions.report(on_three(2, "m", "t").version(2).build()).unwrap();
-    scene.wait(hour - 1);
-    assert_eq!(scene.proposed(), None);
-    scene.wait(1);
-    assert!(scene.proposed().is_some());
+    scene.advance(hour - 1);
+    assert_eq!(scene.merge(), None);
+    scene.advance(1);
+    assert!(scene.merge().is_some());
 }
 
 #[test]
@@ -347,9 +311,9 @@ fn what_is_not_known_to_be_small_or_would_be_large_together_is_not_merged() {
         (20 * MIB, 20 * MIB, false),
     ] {
         let parts = [on_three(1, "", "m").size(left), on_three(2, "m", "").size(right)];
-        let mut scene = Scene::new(parts);
-        scene.wait(scene.config.merge_cooldown_ms);
-        assert_eq!(scene.proposed().is_some(), is_merged, "{left} and {right} bytes");
+        let mut scene = Scene::of_five(parts);
+        scene.advance(scene.config.merge_cooldown_ms);
+        assert_eq!(scene.merge().is_some(), is_merged, "{left} and {right} bytes");
     }
 }
 
@@ -360,8 +324,8 @@ fn few_merges_run_at_once_unless_a_user_asks() {
         let region = report(id, &key(id), &key(id + 1));
         if id > 2 && id % 2 == 0 { region.voters(&[3, 4, 5]) } else { region.voters(&[1, 2, 3]) }
     });
-    let mut scene = Scene::new(regions);
-    scene.wait(scene.config.merge_cooldown_ms);
+    let mut scene = Scene::of_five(regions);
+    scene.advance(scene.config.merge_cooldown_ms);
     let mut proposed = Vec::new();
     while let Some(operator) = scene.proposal() {
         proposed.push((operator.region.0, operator.merges_into().unwrap().0));
@@ -378,8 +342,8 @@ fn a_region_goes_to_the_neighbour_that_is_on_its_stores() {
         on_three(2, "d", "m"),
         on_three(3, "m", "").size(MIB),
     ];
-    let mut scene = Scene::new(regions);
-    scene.wait(scene.config.merge_cooldown_ms);
+    let mut scene = Scene::of_five(regions);
+    scene.advance(scene.config.merge_cooldown_ms);
     // Region 1 has only one neighbour.
     let first = scene.proposal().unwrap();
     assert_eq!((first.region, first.merges_into()), (RegionId(1), Some(RegionId(2))));
