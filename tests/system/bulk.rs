@@ -14,12 +14,10 @@ use esker_model::{KeyRange, Timestamp};
 use esker_rpc::proto::kvrpcpb::UnsafeDestroyRangeRequest;
 use esker_rpc::proto::tikvpb::tikv_client::TikvClient;
 use serde_json::Value;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 
 use crate::common::cluster::{Cluster, Nodes, REPLICAS, words};
 use crate::common::eventually;
-use crate::common::http::metric;
+use crate::common::http::{metric, post};
 use crate::common::process::MAX_WAIT;
 
 const RAW: Space = Space::Raw(Family::Default);
@@ -262,15 +260,7 @@ async fn full_requests_of_the_longest_and_of_the_shortest_keys_fit_into_log_entr
 
 async fn create_keyspace(address: &str, name: &str) {
     let body = format!(r#"{{"name": "{name}", "config": {{"owner": "sales"}}}}"#);
-    let request = format!(
-        "POST /pd/api/v2/keyspaces HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\
-         Content-Length: {}\r\n\r\n{body}",
-        body.len()
-    );
-    let (mut stream, mut response) = (TcpStream::connect(address).await.unwrap(), String::new());
-    stream.write_all(request.as_bytes()).await.unwrap();
-    stream.read_to_string(&mut response).await.unwrap();
-    assert!(response.starts_with("HTTP/1.1 200"), "{response}");
+    post(address, "/pd/api/v2/keyspaces", &body).await;
 }
 
 #[tokio::test]

@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use crate::common::cluster::{Cluster, Nodes};
+use crate::common::cluster::{Cluster, Node, Nodes};
 use crate::common::http::metric;
 use crate::common::load::{self, Load, Outcome};
 use crate::common::operator::Operator;
@@ -96,18 +96,16 @@ async fn a_store_killed_under_load_is_replaced_within_seconds_and_catches_up_whe
     assert!(pairs >= outcome.kept_keys() + REGIONS, "the replicas hold {pairs} pairs");
 }
 
-/// `ESKER_TEST_SCALE=10` stops 30 times, for the figures in docs/reference/benchmarks.md.
-#[tokio::test(flavor = "multi_thread")]
-async fn writers_hardly_wait_when_the_busiest_node_is_told_to_stop() {
-    let _alone = alone().await;
+/// Stops the nodes in turn under load, `stops` times in all. Returns the longest write.
+async fn longest_write(stops: usize, stop: impl AsyncFn(&mut Node)) -> Duration {
     let mut cluster = start(NODES).await;
     let mut waits = Vec::new();
-    for node in (0..NODES).cycle().take(esker_testing::scaled(NODES)) {
+    for node in (0..NODES).cycle().take(stops) {
         let_lead(&cluster, node).await;
         let client = cluster.operator.kv().clone();
         let load = Load::start(&client, WRITERS);
         load.acknowledges(SOME_WRITES).await;
-        cluster.nodes[node].terminate().await;
+        stop(&mut cluster.nodes[node]).await;
         load.acknowledges(SOME_WRITES).await;
         let outcome = load.stop().await;
         assert_eq!(outcome.errors, [""; 0], "an error reached a writer");
@@ -115,46 +113,29 @@ async fn writers_hardly_wait_when_the_busiest_node_is_told_to_stop() {
         outcome.assert_kept(&client).await;
         cluster.nodes[node].start();
         // Otherwise two of the three would be away when the next one stops.
-        let store = cluster.stores[node];
-        cluster.operator.opened(store, MAX_WAIT).await;
+        cluster.operator.opened(cluster.stores[node], MAX_WAIT).await;
         cluster.operator.whole(NODES, MAX_WAIT).await;
     }
     waits.sort();
-    let (stops, median) = (waits.len(), waits[waits.len() / 2]);
-    println!(
-        "the longest writes while a node stopped, {stops} times: median {median:?} of {waits:?}"
-    );
-    assert!(waits.last() <= Some(&MAX_TRANSFER_LATENCY), "a write took {:?}", waits.last());
+    println!("the longest writes of {stops} stops: median {:?} of {waits:?}", waits[stops / 2]);
+    waits[stops - 1]
+}
+
+/// `ESKER_TEST_SCALE=10` stops 30 times, for the figures in docs/reference/benchmarks.md.
+#[tokio::test(flavor = "multi_thread")]
+async fn writers_hardly_wait_when_the_busiest_node_is_told_to_stop() {
+    let _alone = alone().await;
+    let stops = esker_testing::scaled(NODES);
+    let longest = longest_write(stops, async |node| node.terminate().await).await;
+    assert!(longest <= MAX_TRANSFER_LATENCY, "a write took {longest:?}");
 }
 
 /// `ESKER_TEST_SCALE=10` kills 20 times, for the figures in docs/reference/benchmarks.md.
 #[tokio::test(flavor = "multi_thread")]
 async fn writers_wait_for_one_election_when_the_busiest_node_is_killed() {
     let _lock = undisturbed().await;
-    let kills = esker_testing::scaled(2);
-    let mut cluster = start(NODES).await;
-    let mut waits = Vec::new();
-    for kill in 0..kills {
-        let victim = kill % NODES;
-        let_lead(&cluster, victim).await;
-        let client = cluster.operator.kv().clone();
-        let load = Load::start(&client, WRITERS);
-        load.acknowledges(SOME_WRITES).await;
-        cluster.nodes[victim].kill().await;
-        load.acknowledges(SOME_WRITES).await;
-        let outcome = load.stop().await;
-        assert_eq!(outcome.errors, [""; 0], "an error reached a writer");
-        waits.push(outcome.longest);
-        outcome.assert_kept(&client).await;
-        cluster.nodes[victim].start();
-        cluster.operator.whole(NODES, MAX_WAIT).await;
-    }
-    waits.sort();
-    let median = waits[waits.len() / 2];
-    println!(
-        "the longest writes while a node was killed, {kills} times: median {median:?} of {waits:?}"
-    );
-    assert!(waits.last() <= Some(&MAX_FAILOVER_LATENCY), "a write took {:?}", waits.last());
+    let longest = longest_write(esker_testing::scaled(2), async |node| node.kill().await).await;
+    assert!(longest <= MAX_FAILOVER_LATENCY, "a write took {longest:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -141,18 +141,25 @@ async fn a_member_that_goes_on_alone_keeps_a_timestamp_bound_that_it_had_not_app
     assert!(next > ahead, "timestamps went back from {ahead:?} to {next:?}");
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_keyspace_id_and_a_safe_point_that_the_surviving_member_has_missed_stay_in_force() {
-    let mut nodes = Nodes::new(4, 3);
+/// Describes three members and some stores, `count` nodes in all. Starts the members and the first
+/// store, and leaves the third member stopped.
+async fn members_and_one_store(count: usize) -> Nodes {
+    let mut nodes = Nodes::new(count, 3);
     for (number, node) in nodes.iter_mut().enumerate() {
         node.add_args(&["--roles", if number < 3 { "placement" } else { "store" }]);
     }
     nodes[..3].iter_mut().for_each(Node::start);
     nodes[2].ready().await;
-    // The first member is part of every quorum while the store is added.
+    // The first member is part of every quorum while the first store is added.
     nodes[2].kill().await;
     nodes[3].start();
     nodes[3].ready().await;
+    nodes
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_keyspace_id_and_a_safe_point_that_the_surviving_member_has_missed_stay_in_force() {
+    let mut nodes = members_and_one_store(4).await;
     nodes[2].start();
     nodes[2].ready().await;
     nodes[0].kill().await;
@@ -192,16 +199,7 @@ async fn a_keyspace_id_and_a_safe_point_that_the_surviving_member_has_missed_sta
 
 #[tokio::test(flavor = "multi_thread")]
 async fn stores_that_the_surviving_member_has_missed_register_again_or_are_declared_lost() {
-    let mut nodes = Nodes::new(6, 3);
-    for (number, node) in nodes.iter_mut().enumerate() {
-        node.add_args(&["--roles", if number < 3 { "placement" } else { "store" }]);
-    }
-    nodes[..3].iter_mut().for_each(Node::start);
-    nodes[2].ready().await;
-    // The first member is part of every quorum while the first store is added.
-    nodes[2].kill().await;
-    nodes[3].start();
-    nodes[3].ready().await;
+    let mut nodes = members_and_one_store(6).await;
     let members = nodes.addresses()[..3].to_vec();
     let operator = Operator::connect(&members).await;
     nodes[2].start();

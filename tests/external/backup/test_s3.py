@@ -1,6 +1,5 @@
 """`esker backup` against a real S3 server. Every command has keys and a loopback endpoint."""
 
-import hashlib
 import itertools
 import json
 import pathlib
@@ -14,6 +13,7 @@ import pytest
 
 import install
 from commands import COMMAND_TIMEOUT_SECONDS, Commands, commands, finish
+from juicefs_command import Volume, digests
 from launcher import Playground, environment
 from servers import BUCKET, HOST, KEY_ID, SECRET, Proxy, Seaweed, request, seaweed
 
@@ -184,48 +184,27 @@ class TestBackups:
         assert resumed, "no restore was resumed"
         print(f"    killed up to request {step}, and resumed {resumed} times")
 
-    def juicefs(self, cluster: Commands, *words: str) -> None:
-        # `jfs://NAME` finds its metadata in the variable of that name.
-        metadata = f"tikv://{cluster.placement}/{VOLUME}"
-        done = subprocess.run(
-            [
-                self.juicefs_binary,
-                "--no-agent",
-                *(metadata if it == "META" else it for it in words),
-            ],
-            env=environment(**{VOLUME: metadata, "HOME": str(self.root)}),
-            stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT,
-            errors="replace",
-            timeout=COMMAND_TIMEOUT_SECONDS,
-            check=False,
-        )
-        assert done.returncode == 0, f"{words}: {done.stdout[-4000:]}"
+    def volume(self, juicefs: str, cluster: Commands) -> Volume:
+        return Volume(juicefs, self.root, VOLUME, cluster.placement, COMMAND_TIMEOUT_SECONDS)
 
     def test_a_juicefs_volume_is_restored_and_passes_fsck(self, juicefs: str) -> None:
-        self.juicefs_binary = juicefs
         tree, copy, chance = self.root / "tree", self.root / "copy", random.Random(1)
         location = url("juicefs")
         with self.cluster() as source:
-            self.juicefs(
-                source, "format", "--storage=tikv", "--bucket", source.placement, "META", VOLUME
-            )
+            volume = self.volume(juicefs, source)
+            volume.format()
             for folder in ["first", "second"]:
                 (tree / folder).mkdir(parents=True)
                 for number, size in enumerate([0, 1, 300, 70_000] * 10 + [(9 << 20) + 1]):
                     (tree / folder / f"{number}.bin").write_bytes(chance.randbytes(size))
-                self.juicefs(source, "sync", f"{tree}/", f"jfs://{VOLUME}/")
+                volume.copy_in(tree)
                 created = source.run("backup", "create", location, "--incremental")
             assert created["parent"] and created["totals"]["bytes"] < 11 << 20, created
         with self.cluster(3) as target:
             target.run("backup", "restore", location)
+            volume = self.volume(juicefs, target)
             # The volume's settings name the cluster that has its blocks.
-            self.juicefs(target, "config", "META", "--bucket", target.placement, "--force", "--yes")
-            self.juicefs(target, "fsck", "META")
-            self.juicefs(target, "sync", f"jfs://{VOLUME}/", f"{copy}/")
+            volume.run("config", volume.metadata, "--bucket", target.placement, "--force", "--yes")
+            volume.run("fsck", volume.metadata)
+            volume.copy_out(copy)
         assert digests(copy) == digests(tree)
-
-
-def digests(root: pathlib.Path) -> dict[pathlib.Path, str]:
-    files = root.rglob("*.bin")
-    return {it.relative_to(root): hashlib.sha256(it.read_bytes()).hexdigest() for it in files}
