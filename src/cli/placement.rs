@@ -3,7 +3,7 @@
 mod members;
 
 use clap::{Args, Subcommand};
-use esker_client::admin::{SurvivingMember, recover_placement_with};
+use esker_client::admin::{SurvivingMember, recover_placement};
 use esker_model::Timestamp;
 use serde::Serialize;
 
@@ -130,7 +130,7 @@ impl PlacementArguments {
 async fn recover(cluster: &ClusterArguments, lost: &[String], yes: bool) -> Result<(), CliError> {
     let endpoints: Vec<String> = cluster.placement.iter().map(ToString::to_string).collect();
     let SurvivingMember { name, silent } =
-        recover_placement_with(&cluster.dialer()?, &endpoints, lost, yes).await?;
+        recover_placement(&cluster.dialer()?, &endpoints, lost, yes).await?;
     let names = silent.join(",");
     if cluster.json {
         print_json(&SurvivorView { done: yes, name, lost: silent })?;

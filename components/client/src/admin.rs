@@ -31,7 +31,6 @@ use crate::placement::{PlacementClient, RegionInfo};
 
 pub use members::{
     ChangedMember, MemberInfo, MemberState, ReplacedMember, SurvivingMember, recover_placement,
-    recover_placement_with,
 };
 pub use region::{CHANGE_ATTEMPTS, SplitAt};
 pub use replicas::Scattered;

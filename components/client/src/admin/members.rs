@@ -93,18 +93,6 @@ pub struct SurvivingMember {
 /// `Refused` if a majority responds, if the silent members differ from `lost`, or if no member can
 /// be reached.
 pub async fn recover_placement(
-    endpoints: &[String],
-    lost: &[String],
-    carry_out: bool,
-) -> Result<SurvivingMember, ClientError> {
-    recover_placement_with(&Dialer::default(), endpoints, lost, carry_out).await
-}
-
-/// As [`recover_placement`], with a dialer that may use TLS.
-///
-/// # Errors
-/// Those of [`recover_placement`].
-pub async fn recover_placement_with(
     dialer: &Dialer,
     endpoints: &[String],
     lost: &[String],

@@ -67,52 +67,6 @@ impl StoreAdmin {
         Err(ClientError::StoreUnreachable { store: self.store, address: self.address, reason })
     }
 
-    /// Asks the store to split a region that it leads, without retrying.
-    pub async fn split_region(
-        mut self,
-        request: wire::SplitRegionRequest,
-    ) -> Result<wire::SplitRegionResponse, ClientError> {
-        let response = self.client.split_region(request).await;
-        self.unwrap_response(response)
-    }
-
-    /// Asks the store to transfer a region's leadership, without retrying. Only placement's map
-    /// shows whether the transfer succeeded.
-    pub async fn transfer_leader(
-        mut self,
-        request: wire::TransferLeaderRequest,
-    ) -> Result<wire::TransferLeaderResponse, ClientError> {
-        let response = self.client.transfer_leader(request).await;
-        self.unwrap_response(response)
-    }
-
-    /// The state of the store's replica of a region.
-    pub async fn region_detail(
-        mut self,
-        request: wire::RegionDetailRequest,
-    ) -> Result<wire::RegionDetailResponse, ClientError> {
-        let response = self.client.region_detail(request).await;
-        self.unwrap_response(response)
-    }
-
-    /// Runs a consistency check on the replicas of a region that it leads.
-    pub(super) async fn check_region(
-        mut self,
-        request: wire::CheckRegionRequest,
-    ) -> Result<wire::CheckRegionResponse, ClientError> {
-        let response = self.client.check_region(request).await;
-        self.unwrap_response(response)
-    }
-
-    /// A page of all replicas that the store has.
-    pub async fn replicas(
-        mut self,
-        request: wire::ReplicasRequest,
-    ) -> Result<wire::ReplicasResponse, ClientError> {
-        let response = self.client.replicas(request).await;
-        self.unwrap_response(response)
-    }
-
     /// The term of an entry in the log of the store's replica, if the log still has it.
     pub(super) async fn log_term(
         mut self,
@@ -123,33 +77,6 @@ impl StoreAdmin {
         let response = self.client.log_term(request).await;
         let term = self.unwrap_response(response)?.term;
         Ok((term > 0).then_some(Term(term)))
-    }
-
-    /// Removes all permanently lost replicas from a region that has no leader.
-    pub async fn recover_region(
-        mut self,
-        request: wire::RecoverRegionRequest,
-    ) -> Result<wire::RecoverRegionResponse, ClientError> {
-        let response = self.client.recover_region(request).await;
-        self.unwrap_response(response)
-    }
-
-    /// Removes the witnesses of regions that have no other replica left.
-    pub async fn remove_witnesses(
-        mut self,
-        request: wire::RemoveWitnessesRequest,
-    ) -> Result<wire::RemoveWitnessesResponse, ClientError> {
-        let response = self.client.remove_witnesses(request).await;
-        self.unwrap_response(response)
-    }
-
-    /// Creates an empty region.
-    pub async fn create_region(
-        mut self,
-        request: wire::CreateRegionRequest,
-    ) -> Result<wire::CreateRegionResponse, ClientError> {
-        let response = self.client.create_region(request).await;
-        self.unwrap_response(response)
     }
 
     fn unwrap_response<T>(
@@ -165,4 +92,40 @@ impl StoreAdmin {
             }),
         }
     }
+}
+
+/// Defines a method for each call that returns the store's response as it is.
+macro_rules! calls {
+    ($($(#[$doc:meta])* $name:ident($request:ident) -> $response:ident;)*) => {
+        impl StoreAdmin {$(
+            $(#[$doc])*
+            pub async fn $name(
+                mut self,
+                request: wire::$request,
+            ) -> Result<wire::$response, ClientError> {
+                let response = self.client.$name(request).await;
+                self.unwrap_response(response)
+            }
+        )*}
+    };
+}
+
+calls! {
+    /// Asks the store to split a region that it leads, without retrying.
+    split_region(SplitRegionRequest) -> SplitRegionResponse;
+    /// Asks the store to transfer a region's leadership, without retrying. Only placement's map
+    /// shows whether the transfer succeeded.
+    transfer_leader(TransferLeaderRequest) -> TransferLeaderResponse;
+    /// The state of the store's replica of a region.
+    region_detail(RegionDetailRequest) -> RegionDetailResponse;
+    /// Runs a consistency check on the replicas of a region that it leads.
+    check_region(CheckRegionRequest) -> CheckRegionResponse;
+    /// A page of all replicas that the store has.
+    replicas(ReplicasRequest) -> ReplicasResponse;
+    /// Removes all permanently lost replicas from a region that has no leader.
+    recover_region(RecoverRegionRequest) -> RecoverRegionResponse;
+    /// Removes the witnesses of regions that have no other replica left.
+    remove_witnesses(RemoveWitnessesRequest) -> RemoveWitnessesResponse;
+    /// Creates an empty region.
+    create_region(CreateRegionRequest) -> CreateRegionResponse;
 }

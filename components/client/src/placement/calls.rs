@@ -67,8 +67,6 @@ impl_has_header!(
     GetAllStoresResponse,
     GetGcSafePointResponse,
     GetMembersResponse,
-    GetMinTsResponse,
-    GetOperatorResponse,
     GetRegionResponse,
     GetStoreResponse,
     IsBootstrappedResponse,
@@ -82,7 +80,6 @@ impl_has_header!(
     RemoveStoresResponse,
     ReportBatchSplitResponse,
     ScanRegionsResponse,
-    ScatterRegionResponse,
     SchedulingResponse,
     StoreHeartbeatResponse,
     StoreStatesResponse,
@@ -188,15 +185,6 @@ impl PlacementClient {
         let (store, region) = (Some(store), Some(metapb::Region::from(region)));
         call!(self, PdClient::bootstrap, BootstrapRequest { store: store, region: region }).await?;
         Ok(())
-    }
-
-    /// A timestamp that is no newer than any that will be handed out.
-    pub async fn min_ts(&self) -> Result<Timestamp, ClientError> {
-        let response = call!(self, PdClient::get_min_ts, GetMinTsRequest {}).await?;
-        let timestamp = response
-            .timestamp
-            .ok_or_else(|| ClientError::malformed("get_min_ts", "no timestamp"))?;
-        Timestamp::try_from(timestamp).map_err(|error| ClientError::malformed("get_min_ts", error))
     }
 
     /// For stores. Adds a store or updates its address, labels and version. Refused with
@@ -491,26 +479,6 @@ impl PlacementClient {
         call!(self, PdClient::report_batch_split, ReportBatchSplitRequest { regions: regions })
             .await?;
         Ok(())
-    }
-
-    /// Starts to spread up to 16,384 regions and their leaders over the stores. Returns the regions
-    /// for which no change could be started. If that is all of them, the call is refused with the
-    /// reason.
-    pub async fn scatter_regions(
-        &self,
-        regions: Vec<RegionId>,
-    ) -> Result<Vec<RegionId>, ClientError> {
-        let regions_id: Vec<u64> = regions.into_iter().map(|region| region.0).collect();
-        let response =
-            call!(self, PdClient::scatter_region, ScatterRegionRequest { regions_id: regions_id })
-                .await?;
-        Ok(response.failed_regions_id.into_iter().map(RegionId).collect())
-    }
-
-    /// The operator (a plan of steps) that placement is carrying out on a region, or the last one
-    /// that ended. Refused with `RegionNotFound` if there is none.
-    pub async fn get_operator(&self, region: RegionId) -> Result<GetOperatorResponse, ClientError> {
-        call!(self, PdClient::get_operator, GetOperatorRequest { region_id: region.0 }).await
     }
 
     /// The faults in placement's region map: gaps, regions that no leader reports any more, and

@@ -31,9 +31,9 @@ impl Route {
 /// and admin calls may not.
 pub(super) fn may_forward(call: &str, dialer: &Dialer) -> bool {
     match call {
-        "tso" | "get_min_ts" | "alloc_id" | "get_gc_safe_point" | "get_gc_state"
-        | "hold_snapshots" | "get_ownership" | "load_keyspace" | "get_store" | "get_all_stores"
-        | "get_region" | "get_prev_region" | "get_region_by_id" | "scan_regions" => true,
+        "tso" | "alloc_id" | "get_gc_safe_point" | "get_gc_state" | "hold_snapshots"
+        | "get_ownership" | "load_keyspace" | "get_store" | "get_all_stores" | "get_region"
+        | "get_prev_region" | "get_region_by_id" | "scan_regions" => true,
         // With TLS these need the store's own certificate, which a follower cannot present.
         "store_heartbeat" | "region_heartbeat" | "ask_batch_split" | "report_batch_split" => {
             dialer.scheme() == "http"
