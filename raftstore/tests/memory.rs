@@ -1,7 +1,7 @@
 //! Tests of the memory that a store retains of messages that came in large batches.
 //!
-//! The bytes of a message are slices of the batch that it came in, and a single one of them holds
-//! all of the batch. The counter belongs to the process, so there is one test.
+//! The fields of a message are slices of the batch that it arrived in, so a single retained field
+//! pins the whole batch. The allocation counter is process-wide, so there is only one test.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -27,7 +27,7 @@ use prost::Message as _;
 #[global_allocator]
 static ALLOCATOR: heap::Counting = &heap::INSTRUMENTED_SYSTEM;
 
-/// The size of a batch, and how many come with a message of each kind.
+/// The size of a batch. `BATCHES` is the number of batches for each kind of message.
 const BATCH: usize = 4 << 20;
 const BATCHES: u64 = 60;
 
@@ -45,7 +45,7 @@ impl Outbox for Nowhere {
     fn leadership(&self, _: RegionId, _: Term, _: Option<Peer>, _: bool) {}
 }
 
-/// It is paused: nobody campaigns.
+/// A stopped clock, so that no peer campaigns.
 struct Noon;
 
 impl Clock for Noon {
@@ -85,7 +85,7 @@ impl Follower {
         Follower { store, last: (LogIndex(INITIAL_INDEX), Term(INITIAL_TERM)) }
     }
 
-    /// A message arrives, beside so much for others that the batch is large.
+    /// Delivers a message as a small part of a large batch.
     fn hear(&mut self, region: RegionId, body: MessageBody, creates: Option<KeyRange>) {
         let (from, to) = (Peer::voter(PeerId(2), StoreId(2)), Peer::voter(PeerId(1), StoreId(1)));
         let group = GroupId(region.0);
@@ -127,7 +127,7 @@ impl Follower {
     }
 }
 
-/// How much more is held after something than before.
+/// The growth of the heap while `happens` runs.
 fn growth(happens: impl FnOnce()) -> usize {
     let before = heap::held_bytes();
     happens();

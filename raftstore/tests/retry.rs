@@ -20,7 +20,7 @@ use esker_raftstore::{
 
 const REGION: RegionId = RegionId(7);
 
-/// Nobody hears this store.
+/// An outbox that drops everything.
 struct Nowhere;
 
 impl Outbox for Nowhere {
@@ -31,12 +31,12 @@ impl Outbox for Nowhere {
     fn leadership(&self, _: RegionId, _: Term, _: Option<Peer>, _: bool) {}
 }
 
-/// A store none of whose parts runs yet, with a region of these peers on as many stores.
+/// A store that has not been started, with one region of `peers` peers, each on its own store.
 fn store(peers: u64) -> Store {
     store_with(peers, StoreConfig::default())
 }
 
-/// The same, with these limits.
+/// Like `store`, with the given limits.
 fn store_with(peers: u64, limits: StoreConfig) -> Store {
     let options = EngineOptions::in_memory(MemoryEnv::new());
     let kv = KvEngine::open(Path::new("/kv"), &options).expect("an engine");
@@ -68,11 +68,11 @@ fn store_with(peers: u64, limits: StoreConfig) -> Store {
     .expect("the store opens")
 }
 
-/// A store without regions, none of whose parts runs yet, and whose worker's inbox is full.
+/// A store that has not been started, has no regions, and whose worker's inbox is full.
 fn full() -> Store {
     let store = store(0);
     for _ in 0..MAX_INBOX_MESSAGES {
-        // Whatever becomes of it, it takes a place.
+        // The request occupies a slot in the inbox even though its response is dropped.
         drop(store.handle.status(REGION).start().expect("there is capacity"));
     }
     store
@@ -236,7 +236,7 @@ async fn a_store_that_stops_says_that_it_does_not_lead_and_never_that_it_is_busy
     }
 }
 
-/// It has given up its proposals, which the next leader may commit.
+/// A stopped store has abandoned its proposals, which the next leader may still commit.
 #[tokio::test]
 async fn a_store_that_has_stopped_serves_no_read_under_its_lease() {
     let running = store(1).start().expect("threads");

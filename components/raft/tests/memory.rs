@@ -22,7 +22,7 @@ const TERM: Term = Term(3);
 const MAX_IDLE_BYTES: usize = 1024;
 
 struct Bench {
-    /// Shared by all groups of a node, like the settings.
+    /// The log reader, which all groups of a node share, as they share the settings.
     reader: Borrowed,
     config: Arc<Config>,
 }
@@ -139,8 +139,8 @@ fn a_small_entry_does_not_hold_the_batch_that_it_came_in() {
     assert!(kept < BATCH, "{kept} bytes are kept");
 }
 
-/// Entries that are durable are not all kept in memory, while a gibibyte is proposed and none of it
-/// is applied.
+/// Proposes a gibibyte without applying any of it, and checks that durable entries are evicted from
+/// memory.
 fn the_cache_of_unapplied_entries_is_bounded() {
     const ENTRY: usize = 1 << 20;
     let bench = Bench {
@@ -188,7 +188,7 @@ fn an_idle_group_of_three_costs_at_most_a_kibibyte_for_each_peer_and_allocates_n
     let mut leader = bench.group(now);
     let now = lead(&mut leader, now);
     let busy = heap::held_bytes() - held + size_of::<Group<Borrowed>>();
-    // No call asks for it: between two heartbeats without work the group frees memory.
+    // Without being asked, the group frees memory after a heartbeat interval without work.
     let mut later = now;
     for _ in 0..3 {
         later = later + Duration::from_millis(100);

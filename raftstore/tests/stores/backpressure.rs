@@ -11,11 +11,11 @@ use esker_raftstore::{Admin, RequestError, ResponseReceiver, StoreConfig, WriteR
 
 use crate::cluster::{self, Cluster, bytes};
 
-/// The size of a value here, and what its entry has besides.
+/// The size of a value in these tests. `ENTRY` adds the overhead of its log entry.
 const VALUE: usize = 1 << 20;
 const ENTRY: usize = VALUE + (1 << 10);
 
-/// How long a disk hangs here is not to matter: what waits for it does.
+/// Disables slow-disk detection, because these tests are about the queues behind a hung disk.
 fn config() -> StoreConfig {
     const LONG: Duration = Duration::from_secs(3600);
     StoreConfig { slow_disk: LONG, stalled_disk: LONG, ..cluster::config() }
@@ -31,14 +31,14 @@ fn stick_apply(cluster: &mut Cluster, store: u64, stuck: bool) {
     cluster.machines.get_mut(&StoreId(store)).unwrap().stuck_apply = stuck;
 }
 
-/// Begins to write so many large values to the region of the key `a` on store 1, and lets the
-/// workers take them.
+/// Starts `count` large writes on store 1 to the region of the key `a`, and lets the workers accept
+/// them.
 fn write_large(cluster: &mut Cluster, count: usize) -> Vec<Writing> {
     let region = cluster.region_of(b"a");
     write_large_to(cluster, &region, count)
 }
 
-/// The same for a region as somebody knows it.
+/// Like `write_large`, with the caller's possibly stale descriptor of the region.
 fn write_large_to(cluster: &mut Cluster, region: &Region, count: usize) -> Vec<Writing> {
     let value = "v".repeat(VALUE);
     let mut writing = Vec::new();
@@ -114,7 +114,7 @@ fn writes_that_wait_for_a_disk_that_hangs_are_refused_when_their_leader_is_depos
     let mut writing = write_large(&mut cluster, config().region_log_backlog / VALUE + 3);
     cluster.isolate(1);
     cluster.run(Duration::from_secs(5));
-    // Nothing is known of what was proposed. The last was not.
+    // The outcome of the proposed writes is unknown. The last write was never proposed.
     let proposed = writing.first_mut().unwrap().as_mut().unwrap();
     assert!(proposed.try_recv().is_err(), "it may still happen");
     let held = writing.last_mut().unwrap().as_mut().unwrap();
@@ -251,7 +251,7 @@ fn a_heartbeat_is_accepted_when_the_message_quota_is_exhausted() {
     let heartbeat = to_store_2(|body| {
         matches!(body, MessageBody::Heartbeat { .. } | MessageBody::Quiesce { .. })
     });
-    // They come again, before the worker has taken the first.
+    // The entries arrive twice before the worker has taken the first copy.
     let machine = cluster.machines.get_mut(&StoreId(2)).unwrap();
     let store = machine.store.as_mut().unwrap();
     store.handle.raft_message(entries.clone().into_wire());
@@ -335,7 +335,8 @@ fn regions_keep_little_of_their_logs_in_memory_when_they_are_many() {
         cluster.await_leader(region.id.0);
         cluster.transfer(region.id.0, 1);
     }
-    // What store 3 lacks would be kept for it, and what store 2 cannot apply.
+    // Without a limit, the cache would keep the entries that store 3 lacks and those that store 2
+    // cannot apply.
     cluster.isolate(3);
     stick_apply(&mut cluster, 2, true);
     let value = "v".repeat(PART);
@@ -361,12 +362,12 @@ fn a_write_held_back_across_a_split_does_not_land_in_another_region() {
     cluster.transfer(1, 1);
     let before = cluster.region_of(b"z");
     stick_apply(&mut cluster, 1, true);
-    // The parent keeps its id, and the part behind `m`.
+    // The parent keeps its id and the keys from `m` on.
     let new = NewRegion { id: RegionId(77), peers: [71, 72, 73].map(PeerId).to_vec() };
     let split = Admin::Split { keys: vec![bytes("m")], regions: vec![new] };
     let mut split = cluster.store(1).handle.admin(before.id, before.epoch, split).start().unwrap();
     cluster.settle();
-    // It is committed. What comes now does not go to the log at once.
+    // The split is committed. The next writes are held back before they reach the log.
     stick_disk(&mut cluster, 1, true);
     let count = config().region_log_backlog / VALUE + 2;
     let writing = write_large_to(&mut cluster, &before, count);
@@ -390,7 +391,7 @@ fn a_write_held_back_across_a_split_does_not_land_in_another_region() {
 fn logs_keep_their_quota_while_a_follower_is_down_and_it_recovers() {
     const QUOTA_BYTES: usize = 16 * VALUE;
     const ROUND: usize = 10;
-    // No log is shortened because it has many entries.
+    // Disable truncation by the number of entries.
     let (log_gc_threshold, log_gc_max_lag) = (1_000_000, 2_000_000);
     let log_bytes = QUOTA_BYTES as u64;
     let limits = StoreConfig { log_bytes, log_gc_threshold, log_gc_max_lag, ..config() };
@@ -495,7 +496,7 @@ fn a_log_full_of_what_nobody_committed_takes_the_entries_of_the_next_leader() {
 #[test]
 fn a_log_over_its_quota_is_truncated_though_little_is_written() {
     const QUOTA_BYTES: usize = 16 * VALUE;
-    // What is applied is flushed only when the log has grown.
+    // Flush applied data only when the log has grown, not on a timer.
     let flush_after = Duration::from_secs(3600);
     let limits = StoreConfig { log_bytes: QUOTA_BYTES as u64, flush_after, ..config() };
     let mut cluster = Cluster::replicated_with(limits);
@@ -507,13 +508,14 @@ fn a_log_over_its_quota_is_truncated_though_little_is_written() {
         cluster.store(store).handle.engine().persist().unwrap();
     }
     cluster.run(Duration::from_secs(2));
-    // Most of these are in the log at once, and then the region is slowed. What follows is too little for a flush.
+    // Most of these writes enter the log at once, and then the region is throttled. The remainder
+    // is too small to trigger a flush.
     let writing = write_large(&mut cluster, 14);
     cluster.run(Duration::from_secs(20));
     assert_eq!(outcomes(writing), (14, 0));
     for store in 1..=3 {
         let log = cluster.status(store, 1).unwrap();
-        // The entries that shorten the log count here like large ones.
+        // This estimate counts the truncation entries as if they were large too.
         let kept = (log.last.next().0 - log.first.0) as usize * VALUE;
         assert!(kept <= QUOTA_BYTES / 4 * 3, "store {store} keeps {kept} bytes");
     }

@@ -23,17 +23,18 @@ fn split_at_keys(config: StoreConfig) -> Cluster {
     cluster
 }
 
-/// The worker of store 1 that has this key.
+/// The worker of store 1 that runs the region of `key`.
 fn place(cluster: &Cluster, key: &str) -> usize {
     let region = cluster.region_of(key.as_bytes()).id;
     cluster.store(1).handle.worker_of(region)
 }
 
-/// Writes to these keys for eight seconds. All of it is done in the end.
+/// Writes to these keys for eight seconds, and checks that all writes complete.
 fn write_to(cluster: &mut Cluster, keys: &[&str], with_stalls: bool) {
     let mut writing = Vec::new();
     for round in 0..400 {
-        // Now and then entries wait to be applied for longer than workers take to compare.
+        // From time to time, stall applying for longer than the interval at which workers compare
+        // their loads.
         let stuck = with_stalls && round / 100 % 2 == 1;
         cluster.machines.get_mut(&StoreId(1)).unwrap().stuck_apply = stuck;
         for key in keys {
@@ -61,7 +62,7 @@ fn regions_leave_a_worker_that_has_too_much_to_do_and_nothing_is_lost() {
     write_to(&mut cluster, &busy, true);
     let places: BTreeSet<usize> = busy.iter().map(|key| place(&cluster, key)).collect();
     assert_eq!(places.len(), 2, "both workers have some");
-    // What the other worker was given counts there, too.
+    // The regions that moved count towards their new worker's load.
     let given: Vec<&str> =
         busy.iter().copied().filter(|key| place(&cluster, key) != busy_worker).collect();
     assert!(given.len() >= 3, "{given:?}");

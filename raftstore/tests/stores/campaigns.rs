@@ -14,7 +14,8 @@ const REGIONS: usize = 600;
 /// By then every election timeout has passed, and no campaign has lasted for another one.
 const ALL_DUE: Duration = Duration::from_millis(1_900);
 
-/// Three stores of one worker each have crashed, and these start again. No Raft message arrives.
+/// Crashes three stores of one worker each, and restarts those in `stores`. All Raft messages are
+/// lost.
 fn restarted(stores: &[u64], quiesce_idle_regions: bool) -> Cluster {
     let config = StoreConfig { quiesce_idle_regions, workers: 1, ..config() };
     let mut cluster = Cluster::replicated_with(config);

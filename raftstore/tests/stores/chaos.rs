@@ -1,19 +1,19 @@
-//! Seeded histories of whole stores under everything at once: crashes that lose
-//! what was not synced, cut links, stuck disks and slow apply workers, splits,
-//! transfers and changes of members, with writes and reads throughout.
+//! Seeded histories of whole stores under all faults at once: crashes that lose unsynced data,
+//! broken links, stuck disks, slow apply workers, splits, leadership transfers and membership
+//! changes, with writes and reads throughout.
 //!
-//! Every key has one writer, who writes growing numbers and goes on when the
-//! outcome of his last write is known or will never be. So a read must find at
-//! least what was acknowledged, or read, before it began, and at most what was
-//! written at all. At the end everything heals, and all replicas must hold the same.
+//! Every key has one writer, which writes increasing numbers. It moves on when the outcome of its
+//! last write is known or can never be known. So a read must find at least the number that was
+//! acknowledged or read before it began, and at most the highest number written. At the end all
+//! faults are healed, and all replicas must hold the same data.
 //!
-//! In half of the histories the writers retry: they send a write again until they know what became
-//! of it, as our client does, while attempts that they have given up are still in flight and arrive
-//! long after, or twice. Tags keep that from being seen; the same histories without them must show
-//! it, which proves that they would.
+//! In half of the histories the writers retry, as Esker's client does: they resend a write until
+//! they know its outcome. Meanwhile abandoned attempts are still in flight, and arrive much later
+//! or twice. Write tags must hide those attempts. The same histories without tags must expose them,
+//! which proves that the check can detect them.
 //!
-//! In half of the histories regions have witnesses, which come and go like other members. At the end they
-//! must hold nothing.
+//! In half of the histories regions have witnesses, which are added and removed like other members.
+//! At the end the witnesses must hold no data.
 //!
 //! `ESKER_TEST_SEED` replays one seed, and `ESKER_TEST_SCALE` multiplies the seeds.
 
@@ -41,38 +41,38 @@ const ACTIONS: usize = 400;
 const KEYS: usize = 12;
 const STORES: u64 = 4;
 
-/// Requests that the network holds back at the same time.
+/// The maximum number of requests that the network delays at the same time.
 const MAX_HELD_BACK: usize = 32;
 
-/// What a writer does when he does not know the outcome of a write.
+/// A writer's behaviour when the outcome of a write is unknown.
 #[derive(Clone, Copy, PartialEq)]
 enum Writers {
-    /// He goes on to the next.
+    /// It moves on to the next write.
     Hasty,
-    /// He sends it again, under the same tag.
+    /// It resends the write with the same tag.
     Retrying,
-    /// He sends it again, and the store cannot know that it is the same.
+    /// It resends the write without a tag, so the store cannot recognize the duplicate.
     Careless,
 }
 
 #[derive(Default)]
 struct Register {
     issued: u64,
-    /// The least that a read that begins now may find.
+    /// The lowest value that a read starting now may return.
     floor: u64,
     writing: Option<Writing>,
-    /// Writes whose outcome nobody will ever know, and which may still happen.
+    /// The writes whose outcome will never be known, and which may still be applied.
     abandoned: BTreeSet<u64>,
 }
 
 impl Register {
-    /// Whether a read that began when `floor` was known may find this.
+    /// Whether a read that started when the floor was `floor` may return `found`.
     fn allows(&self, floor: u64, found: u64) -> bool {
         (floor..=self.issued).contains(&found) || self.abandoned.contains(&found)
     }
 }
 
-/// A write that is not over.
+/// A write in progress.
 struct Writing {
     number: u64,
     response: Option<ResponseReceiver<WriteResult>>,
@@ -104,10 +104,10 @@ struct Chaos {
     writers: Writers,
     registers: Vec<Register>,
     held_back: Vec<HeldBack>,
-    /// How far each region's log had been applied when a writer last heard of it.
+    /// Each region's applied index as a writer last learned it.
     horizons: BTreeMap<u64, LogIndex>,
     next_tag: u64,
-    /// What a read found that it must not find.
+    /// A description of the first read that returned a forbidden value.
     violation: Option<String>,
     reads: Vec<Read>,
     counts: BTreeMap<&'static str, usize>,
@@ -129,7 +129,8 @@ impl Chaos {
             seed,
             log_gc_threshold: 10,
             log_gc_max_lag: 20,
-            // Often too few, so that they are forgotten, and read again from the engine.
+            // The capacities are often too small, so that tags are forgotten, or evicted and read
+            // back from the engine.
             dedup_capacity: [3, 20, 1000][seed as usize % 3],
             dedup_cache_bytes: [0, 32 << 10][seed as usize % 2],
             // In half of the histories workers apply small entries themselves.
@@ -178,7 +179,7 @@ impl Chaos {
         (!running.is_empty()).then(|| running[self.rng.random_range(0..running.len())])
     }
 
-    /// A store that says that it leads the region, if one does; else any.
+    /// Usually a store that claims to lead the region, and sometimes any store.
     fn likely_leader(&mut self, region: u64) -> Option<u64> {
         if self.rng.random_bool(0.8) { self.cluster.leader(region) } else { self.any_store() }
     }
@@ -219,7 +220,7 @@ impl Chaos {
             let late = self.held_back.swap_remove(late);
             self.arrive(&late);
         }
-        // Part of the time everything is only half done when the next thing happens.
+        // Half of the time, the next action starts before the cluster has settled.
         if self.rng.random_bool(0.5) {
             self.cluster.settle();
         } else {
@@ -256,7 +257,7 @@ impl Chaos {
         }
     }
 
-    /// Begins a write, or sends again what is not completed.
+    /// Starts a write, or resends the one that has not completed.
     fn write_with_retries(&mut self, key: usize) {
         let region = self.cluster.region_of(name(key).as_bytes());
         let Some(store) = self.likely_leader(region.id.0) else { return };
@@ -276,7 +277,7 @@ impl Chaos {
             }
             Some(writing) if writing.response.is_none() => writing,
             Some(writing) if tired => {
-                // Nobody waits for that attempt any more, but it is not undone.
+                // The writer stops waiting for that attempt, but the attempt may still be applied.
                 writing.response = None;
                 writing.unknown = true;
                 writing
@@ -284,7 +285,8 @@ impl Chaos {
             Some(_) => return,
         };
         if self.writers == Writers::Retrying && writing.region != region.id.0 && writing.unknown {
-            // Another log: what this one applied is not known there.
+            // The key now belongs to another region's log, which does not know what the old one
+            // applied.
             let number = writing.number;
             register.writing = None;
             register.abandoned.insert(number);
@@ -313,7 +315,7 @@ impl Chaos {
         if let Ok(response) = sent {
             writing.response = Some(response);
             if luck < 40 {
-                // The same arrives once more, some day.
+                // A duplicate of the request arrives at some later time.
                 self.hold_back(request);
                 self.count("doubled");
             }
@@ -327,7 +329,7 @@ impl Chaos {
         self.held_back.push(request);
     }
 
-    /// A request reaches a store after its sender gave it up.
+    /// Delivers a request that its sender has abandoned.
     fn arrive(&mut self, late: &HeldBack) {
         let Some(store) = self.likely_leader(late.region.id.0) else { return };
         let (key, number) = (name(late.key), late.number.to_string());
@@ -345,7 +347,7 @@ impl Chaos {
         self.reads.push(Read { key, floor, response });
     }
 
-    /// Takes what has been served.
+    /// Collects the responses that have arrived.
     fn collect(&mut self) {
         for register in &mut self.registers {
             let Some(writing) = &mut register.writing else { continue };
@@ -366,7 +368,7 @@ impl Chaos {
                     register.writing = None;
                     *self.counts.entry("acknowledged").or_default() += 1;
                 }
-                // Unknown, or certainly not done: either way nobody waits any more.
+                // The outcome is unknown or the write failed. Either way the writer stops waiting.
                 Err(_) if self.writers == Writers::Hasty => register.writing = None,
                 Err(RequestError::Forgotten { applied, .. }) => {
                     *horizon = applied.max(*horizon);
@@ -513,7 +515,8 @@ impl Chaos {
         next.map(PeerChange::AddWitness).into_iter().chain(old.map(PeerChange::Remove)).collect()
     }
 
-    /// One sensible step: a learner where there is none, else promote or swap or remove.
+    /// Makes one valid membership change: adds a learner if there is none, and otherwise promotes,
+    /// swaps or removes a peer.
     fn change_members(&mut self, key: usize) {
         let region = self.cluster.region_of(name(key).as_bytes());
         let voters = region.peers.iter().filter(|peer| peer.role == Role::Voter).count();
@@ -541,7 +544,7 @@ impl Chaos {
         self.count("changes of members");
     }
 
-    /// Everything heals; nothing that was acknowledged may be missing anywhere.
+    /// Heals all faults, and checks that no replica lacks an acknowledged write.
     fn conclude(mut self) -> Result<BTreeMap<&'static str, usize>, String> {
         self.cluster.heal();
         for machine in self.cluster.machines.values_mut() {

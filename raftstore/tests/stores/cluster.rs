@@ -1,4 +1,4 @@
-//! A cluster of stores in one thread's hands.
+//! A cluster of stores that one thread drives.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::Path;
@@ -71,31 +71,31 @@ pub struct Machine {
     /// Its process is suspended. What is sent to it waits.
     pub frozen: bool,
     pub unread: Vec<Envelope>,
-    /// How full its disk is, where that matters.
+    /// The disk's free space, in tests that need it.
     pub space: Option<DiskSpace>,
 }
 
 pub struct Cluster {
     pub clock: Arc<VirtualClock>,
     pub machines: BTreeMap<StoreId, Machine>,
-    /// Pairs of stores, in one direction, between which nothing passes.
+    /// The broken links, each a directed pair of stores.
     pub broken_links: BTreeSet<(StoreId, StoreId)>,
-    /// Which of the messages that would pass are lost.
+    /// Selects the messages that are lost on links that work.
     is_lost: Box<dyn Fn(&Envelope) -> bool>,
     pub config: StoreConfig,
     next_id: u64,
     pub snapshots_carried: usize,
-    /// Regions whose snapshots are long in flight.
+    /// The regions whose snapshots are delayed in flight.
     pub slow_snapshots: BTreeSet<RegionId>,
     /// Whether the files of snapshots are lost when they have been received.
     pub lost_files: bool,
-    /// What happens to the next snapshots on their way.
+    /// The corruptions that the next snapshots suffer in flight.
     pub corruption: VecDeque<Corruption>,
-    /// What the network carried and to whom, where a test wants to know.
+    /// A record of the delivered messages, if the test has enabled it.
     pub carried: Option<Vec<Envelope>>,
 }
 
-/// What may happen to a snapshot on its way.
+/// A corruption of a snapshot in flight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Corruption {
     /// A block does not arrive.
@@ -106,7 +106,7 @@ pub enum Corruption {
     Truncated,
 }
 
-/// The files of a snapshot that arrives, unless it ends or is found corrupt.
+/// Receives a snapshot and returns its files, or `None` if it is aborted or found to be corrupt.
 fn receive(
     mut receiver: SnapshotReceiver,
     source: &mut RegionSnapshotSource,
@@ -144,7 +144,7 @@ pub fn config() -> StoreConfig {
         apply_workers: 2,
         // A test decides when entries are applied.
         inline_apply: 0,
-        // And when writes are proposed.
+        // A test also decides when writes are proposed.
         round_timeout: Duration::ZERO,
         log_gc_interval: Duration::from_secs(1),
         log_gc_threshold: 20,
@@ -217,7 +217,7 @@ impl Cluster {
         cluster
     }
 
-    /// What is on the disk of a store that does not run.
+    /// Opens the engines of a store that is not running.
     pub fn engines(&self, id: StoreId) -> (KvEngine, LogEngine) {
         let options = EngineOptions::in_memory(self.machines[&id].env.clone());
         assert!(matches!(options.environment, Environment::Memory(_)));
@@ -264,7 +264,7 @@ impl Cluster {
         self.start(StoreId(id));
     }
 
-    /// Lets everything that is ready happen: turns of all parts, deliveries.
+    /// Runs turns and delivers messages until nothing is left to do.
     pub fn settle(&mut self) {
         while self.step() {}
     }
@@ -384,8 +384,7 @@ impl Cluster {
         }
     }
 
-    /// Lets time pass until something holds. What every store knows of every region, for an
-    /// operator who looks for a cause.
+    /// Describes every store's view of every region, to help diagnose a failed test.
     pub fn describe(&mut self) -> String {
         use std::fmt::Write;
         let mut text = String::new();
@@ -422,6 +421,7 @@ impl Cluster {
         text
     }
 
+    /// Advances the time until `holds` returns true.
     #[track_caller]
     pub fn run_until(&mut self, what: &str, mut holds: impl FnMut(&mut Self) -> bool) {
         const TIMEOUT: u32 = 3000;
@@ -473,7 +473,7 @@ impl Cluster {
             .map(|delegate| (*delegate.descriptor()).clone())
     }
 
-    /// The region that holds `key`, as the newest of the stores knows it.
+    /// The region that holds `key`, according to the store with the newest descriptor.
     pub fn region_of(&self, key: &[u8]) -> Region {
         self.machines
             .values()
@@ -546,13 +546,13 @@ impl Cluster {
         self.store(store).handle.write(region.id, context, mutations).start()
     }
 
-    /// A tag of the only client there is.
+    /// A write tag of the test's only client.
     pub fn tag(&self, sequence: u64, horizon: LogIndex) -> WriteTag {
         let now_s = self.clock.wall_s();
         WriteTag { client: 1, sequence, horizon, now_s }
     }
 
-    /// Puts through whoever leads, as a client would, until it is acknowledged.
+    /// Writes a pair through the current leader, retrying like a client until it is acknowledged.
     #[track_caller]
     pub fn put(&mut self, key: &str, value: &str) {
         self.acknowledged(key, Self::put_of(key, value));
@@ -600,7 +600,7 @@ impl Cluster {
         self.store(store).handle.snapshot(region.id, context).start().unwrap()
     }
 
-    /// Reads from whoever leads.
+    /// Reads a key from the current leader.
     #[track_caller]
     pub fn get(&mut self, key: &str) -> Option<String> {
         for _ in 0..500 {
@@ -617,7 +617,7 @@ impl Cluster {
         panic!("no read of {key} was ever served\n{}", self.describe());
     }
 
-    /// What a replica holds on its own, whatever its role.
+    /// Reads a key directly from a store's engine, whatever the replica's role.
     pub fn local(&self, store: u64, key: &str) -> Option<String> {
         let stored = self.store(store).handle.engine().get(Cf::Default, key.as_bytes()).unwrap();
         stored.map(|stored| String::from_utf8(stored).unwrap())
@@ -636,7 +636,7 @@ impl Cluster {
         pairs
     }
 
-    /// Asks whoever leads the region, until it has taken effect.
+    /// Sends an admin command to the region's leader, retrying until it takes effect.
     #[track_caller]
     pub fn admin(&mut self, region: u64, admin: &Admin) -> AdminResult {
         let mut last = None;
@@ -669,7 +669,7 @@ impl Cluster {
         self.next_id
     }
 
-    /// Learner first, then voter, as placement does it.
+    /// Adds a replica as a learner and then promotes it, as placement does.
     #[track_caller]
     pub fn add_replica(&mut self, region: u64, store: u64) -> Peer {
         let location = PeerLocation { peer: PeerId(self.allocate()), store: StoreId(store) };
@@ -683,7 +683,7 @@ impl Cluster {
         location.with(Role::Voter)
     }
 
-    /// There is no data that it would have to get first.
+    /// Adds a witness in one step, because it has no data to catch up on.
     #[track_caller]
     pub fn add_witness(&mut self, region: u64, store: u64) -> Peer {
         let witness = Peer::witness(PeerId(self.allocate()), StoreId(store));
@@ -760,7 +760,7 @@ impl Cluster {
         });
     }
 
-    /// Until all running replicas of all regions have applied the same.
+    /// Runs until the given stores hold the same data.
     #[track_caller]
     pub fn await_agreement(&mut self, stores: &[u64]) {
         self.run_until("the replicas hold the same", |cluster| {

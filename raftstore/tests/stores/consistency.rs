@@ -25,14 +25,14 @@ fn quiet() -> Cluster {
     cluster
 }
 
-/// Changes what a store holds behind its back.
+/// Alters a value directly in a store's engine, bypassing Raft.
 fn alter(cluster: &Cluster, store: u64, key: &str) {
     let mut batch = KvBatch::new();
     batch.put(Cf::Default, key.as_bytes(), b"altered");
     cluster.store(store).handle.engine().write(&batch).unwrap();
 }
 
-/// Has the region's leader compare its replicas. Returns what it finds on each store.
+/// Runs a consistency check at the region's leader. Returns the finding for each store.
 #[track_caller]
 fn check(cluster: &mut Cluster, region: u64) -> Vec<(u64, Finding)> {
     let leader = cluster.await_leader(region);
@@ -63,7 +63,7 @@ fn replicas_are_equal_whichever_way_they_came_by_their_data() {
         assert!(response.try_recv().unwrap().is_ok());
     }
     cluster.split(1, &["key-10"]);
-    // One gets everything by a snapshot, and one applies a part of its log again.
+    // One replica gets all its data from a snapshot, and another replays part of its log.
     cluster.add_replica(1, 4);
     cluster.restart(2);
     cluster.run(Duration::from_secs(3));
@@ -81,7 +81,7 @@ fn a_replica_whose_data_was_altered_is_named_serves_nobody_and_is_replaced() {
     cluster.run(TICK);
     assert!(matches!(read.try_recv(), Ok(Err(_))), "it serves");
     cluster.run_until("it has left", |cluster| cluster.region_on(3, 1).is_none());
-    // Not even a start brings it back.
+    // A restart does not bring the replica back.
     cluster.restart(3);
     cluster.run(Duration::from_secs(2));
     assert_eq!(cluster.region_on(3, 1), None);
@@ -143,7 +143,7 @@ fn a_corrupt_leader_that_missed_a_checksum_still_learns_of_it() {
     assert_eq!(cluster.get("key-07").as_deref(), Some("kept"));
 }
 
-/// Has store 1 begin a check, and lose its leadership before store 3 has a checksum.
+/// Makes store 1 begin a check and lose its leadership before store 3 has computed a checksum.
 fn check_across_a_transfer(cluster: &mut Cluster) -> ResponseReceiver<RegionCheck> {
     cluster.machines.get_mut(&StoreId(3)).unwrap().stuck_apply = true;
     let response = cluster.store(1).handle.check_region(RegionId(1)).start().unwrap();
@@ -231,7 +231,8 @@ fn a_replica_that_gets_a_snapshot_in_place_of_the_check_is_missing_and_not_waite
     });
     let mut response = cluster.store(1).handle.check_region(RegionId(1)).start().unwrap();
     cluster.run(TICK);
-    // The snapshot from before the check is lost, and the next one has its entry.
+    // The snapshot from before the check is lost, and the next one already includes the check's
+    // entry.
     cluster.machines[&StoreId(1)].sent.take_snapshots(&BTreeSet::new());
     cluster.store(1).handle.snapshot_sent(RegionId(1), location.peer, false);
     cluster.slow_snapshots.clear();
@@ -265,7 +266,7 @@ fn periodic_checks_cover_each_region_once_and_find_corruption() {
             checks.entry(message.address.region).or_default().insert(sum.applied);
         }
     }
-    // The first and the last round are split where the test begins and ends.
+    // The test sees only part of the first round and of the last.
     let is_right = |of_region: &BTreeSet<LogIndex>| (3..=5).contains(&of_region.len());
     assert!(checks.len() == 4 && checks.values().all(is_right), "{checks:?}");
 

@@ -1,7 +1,7 @@
 //! Tests of deduplication: a write that is sent more than once takes effect once.
 //!
-//! The stories are told with tags, as our client sends them; the first of them also without,
-//! where the later write is lost.
+//! The scenarios use write tags, as Esker's client does. The first one also runs without tags, and
+//! then loses the later write.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use esker_raftstore::{
 
 use crate::cluster::{Cluster, TICK, bytes, config};
 
-/// One attempt of a put: what a client sends, and may have sent long ago.
+/// One attempt of a put. It may be delivered long after the client sent it.
 #[derive(Clone)]
 struct Attempt {
     region: Region,
@@ -35,7 +35,7 @@ impl Attempt {
         Attempt { region, context, key, value }
     }
 
-    /// The same, for the region as it is now.
+    /// Another attempt of the same write, addressed to the region's current descriptor.
     fn again(&self, cluster: &Cluster) -> Self {
         Attempt::new(cluster, self.key, self.value, self.context.tag)
     }
@@ -87,7 +87,8 @@ fn a_first_attempt_that_arrives_late_does_not_overwrite_what_came_after_the_seco
         let late = early_and_later(&mut cluster, fenced);
         assert_eq!(cluster.get("k").as_deref(), Some("later"));
         late.finish(&mut cluster).expect("it has happened");
-        // The second line is what this is about: without a tag the acknowledged write is lost.
+        // Without a tag, the late attempt overwrites the acknowledged write. That is the anomaly
+        // that tags prevent.
         let expected = if fenced { "later" } else { "early" };
         assert_eq!(cluster.get("k").as_deref(), Some(expected));
         cluster.await_agreement(&[1, 2, 3]);
@@ -100,7 +101,7 @@ fn both_attempts_with_anothers_write_between_take_effect_once() {
         let mut cluster = Cluster::led_by(1);
         let tag = fenced.then(|| cluster.tag(1, LogIndex(0)));
         let first = Attempt::new(&cluster, "k", "A", tag);
-        // It reaches the logs of others, and its leader dies before it can say so.
+        // The entry reaches the followers' logs, and its leader dies before it can respond.
         let mut response = first.start(&mut cluster);
         cluster.machines.get_mut(&StoreId(1)).unwrap().stuck_apply = true;
         cluster.settle();
@@ -158,7 +159,7 @@ fn a_store_that_got_the_region_by_a_snapshot_knows_what_was_applied() {
     cluster.transfer(1, 3);
     late.finish(&mut cluster).expect("it has happened");
     assert_eq!(cluster.get("k").as_deref(), Some("later"));
-    // Nor does it forget it with what it did not flush.
+    // The store still has the tag after a crash that loses its unflushed data.
     cluster.restart(3);
     cluster.transfer(1, 3);
     late.finish(&mut cluster).expect("it has happened");
@@ -220,15 +221,15 @@ fn a_write_behind_the_horizon_is_refused_with_the_applied_index() {
     let Err(RequestError::Forgotten { applied, .. }) = refused else { panic!("{refused:?}") };
     assert_eq!(applied, entry);
     assert_eq!(cluster.get("k").as_deref(), Some("later"));
-    // A first attempt goes on from there.
+    // A new write can use that applied index as its horizon.
     let new = Attempt::new(&cluster, "k", "new", Some(cluster.tag(3, applied)));
     new.finish(&mut cluster).expect("written");
     assert_eq!(cluster.get("k").as_deref(), Some("new"));
     cluster.await_agreement(&[1, 2, 3]);
 }
 
-/// A region whose table has lost the tag of its first write, and the attempt of a write that it still has.
-/// That one's horizon is refused by now.
+/// A region whose table has dropped the tag of its first write, and an attempt of a write whose tag
+/// it still has. That attempt's horizon is now too old for a new write.
 fn trimmed() -> (Cluster, Attempt) {
     let mut cluster = Cluster::replicated_with(StoreConfig { dedup_capacity: 1, ..config() });
     let [_, kept] = [1, 2].map(|sequence| {
@@ -280,7 +281,7 @@ fn expired_tags_are_refused_and_take_no_space() {
     cluster.await_agreement(&[1, 2, 3]);
     for store in 1..=3 {
         let kv = cluster.store(store).handle.engine().clone();
-        // The last entry, and how far it has forgotten.
+        // Two records remain: the last entry's, and the index up to which tags are forgotten.
         assert_eq!(dedup_records(&kv, RegionId(1)).unwrap().len(), 2, "store {store}");
     }
 }
@@ -298,12 +299,12 @@ fn after_a_split_the_part_that_keeps_the_log_knows_and_the_other_refuses_what_wa
         let id = cluster.region_of(key.as_bytes()).id;
         cluster.await_leader(id.0);
     }
-    // As they were sent, before the split: neither part takes them.
+    // Neither part accepts the attempts as they were sent before the split.
     for late in [&right, &left] {
         let refused = late.finish(&mut cluster);
         assert!(matches!(refused, Err(RequestError::EpochNotMatch { .. })), "{refused:?}");
     }
-    // Sent again: the log in which the horizon means something goes on in the right part.
+    // The right part recognizes a retry, because it continues the log that the horizon refers to.
     assert_eq!(right.again(&cluster).region.id.0, 1);
     right.again(&cluster).finish(&mut cluster).expect("it has happened");
     assert_eq!(cluster.get("k").as_deref(), Some("later"));

@@ -9,7 +9,7 @@ use esker_raftstore::{Mutation, RequestContext, StoreConfig};
 
 use crate::cluster::{self, Cluster, TICK, value};
 
-/// A quiescent region that store 1 leads, and whose log stays whole.
+/// A quiescent region that store 1 leads, and whose log is never truncated.
 fn cluster() -> Cluster {
     cluster_with(cluster::config())
 }
@@ -21,7 +21,8 @@ fn cluster_with(config: StoreConfig) -> Cluster {
     cluster
 }
 
-/// Writes so many entries while no time passes. A follower knows that all but the last are committed.
+/// Writes `entries` entries without advancing the time. A follower knows that all but the last are
+/// committed.
 fn put(cluster: &mut Cluster, entries: u64) {
     (1..=entries).for_each(|number| cluster.put("a", &number.to_string()));
 }

@@ -6,7 +6,7 @@ use esker_raftstore::envelope::{Address, Consensus, Content};
 
 use crate::cluster::Cluster;
 
-/// Gives store 3 a message of this store.
+/// Delivers a message from store `from` to store 3.
 fn send(cluster: &Cluster, from: u64, term: Term, body: MessageBody) {
     let region = cluster.region_on(3, 1).unwrap();
     let [from, to] = [from, 3].map(|store| *region.peer_on(StoreId(store)).unwrap());
@@ -16,8 +16,9 @@ fn send(cluster: &Cluster, from: u64, term: Term, body: MessageBody) {
     cluster.store(3).handle.raft_message(address.with(Content::Consensus(Box::new(consensus))));
 }
 
-/// Store 3 learns by this message that its last entry is committed, and stops because a later leader
-/// has another. Returns what it wants recorded.
+/// Tells store 3, by the message that `announce` builds, that its last entry is committed. The
+/// store then stops, because a later leader has a different entry there. Returns the divergence
+/// that it reports.
 fn contradict(announce: fn(CommitPoint) -> MessageBody) -> Option<String> {
     let mut cluster = Cluster::seeded();
     let region = cluster.region_on(1, 1).unwrap();

@@ -25,7 +25,7 @@ fn with_a_tombstone_on_store_3() -> Cluster {
 /// A request for the vote of `to`, from a member of region 1 with a full log.
 fn vote_request(cluster: &Cluster, from: Peer, to: Peer, term: u64) -> RaftMessage {
     let region = cluster.region_on(1, 1).unwrap();
-    // As the members know it that have applied the new peer's addition.
+    // Use the epoch of a member that has applied the new peer's addition.
     let epoch = Epoch { conf_ver: region.epoch.conf_ver + 1, ..region.epoch };
     let message = Message {
         group: GroupId(1),
@@ -49,7 +49,7 @@ fn vote_request(cluster: &Cluster, from: Peer, to: Peer, term: u64) -> RaftMessa
     address.with(Content::Consensus(Box::new(consensus)))
 }
 
-/// Asks store 3 alone; whether it gives its vote.
+/// Sends a vote request to store 3 only, and returns whether it grants the vote.
 fn asks(cluster: &mut Cluster, request: RaftMessage) -> Option<bool> {
     let sent = cluster.machines[&StoreId(3)].sent.clone();
     sent.listen();
@@ -106,7 +106,8 @@ fn a_removal_and_an_addition_on_one_store_in_one_change_admit_the_new_peer() {
     cluster.await_agreement(&[1, 2, 3]);
 }
 
-/// The end of a log is seen from its entries: what another leader has replaced must not come back.
+/// The end of a log is derived from its stored entries, so entries that a new leader has replaced
+/// must not reappear.
 #[test]
 fn a_truncated_log_suffix_stays_truncated_after_restart() {
     let mut cluster = Cluster::seeded();

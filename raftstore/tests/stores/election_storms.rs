@@ -14,9 +14,10 @@ use esker_raftstore::{Admin, Envelope, RequestError, StoreConfig};
 use super::cluster::{Cluster, config};
 
 const STEP: Duration = Duration::from_millis(5);
-/// What a worker reads from its sockets between two turns.
+/// The number of messages that a worker reads from its sockets between two turns.
 const MESSAGES_PER_TURN: usize = 1_024;
-/// What a store reads and sends for one region, from the pre-vote until it is quiescent, on average.
+/// The average number of messages that a store reads and sends for one region, from the pre-vote
+/// until the region is quiescent.
 const MESSAGES_PER_REGION: u32 = 14;
 const SLOW: Duration = Duration::from_micros(500);
 
@@ -38,7 +39,8 @@ struct SlowCluster {
 }
 
 impl SlowCluster {
-    /// Three stores with so many quiescent regions, all led by the first, and their times for a message.
+    /// Three stores with `regions` quiescent regions, all led by store 1. `per_message` is the time
+    /// that each store takes for a message.
     fn new(regions: usize, per_message: [Duration; 3]) -> Self {
         let mut cluster = Cluster::replicated_with(StoreConfig { workers: 1, ..config() });
         let keys: Vec<String> = (1..regions).map(|number| format!("k{number:05}")).collect();

@@ -9,7 +9,7 @@ use esker_raftstore::{Parts, RequestError, Store};
 use super::cluster::{Cluster, config, value};
 use super::test_outbox::Sent;
 
-/// A clock that panics on the threads whose names begin so, once it is broken.
+/// A clock that, once it is broken, panics on the threads whose names begin with `thread`.
 struct BreakingClock {
     clock: SystemClock,
     thread: &'static str,

@@ -10,10 +10,10 @@ use crate::cluster::{Cluster, bytes, config};
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// The disk of every store. By default a twentieth of it is kept.
+/// The size of every store's disk. By default a twentieth of it is reserved.
 const TOTAL: u64 = 100 << 30;
 
-/// Leaves the store so much of its disk, and everybody the time to hear of it.
+/// Sets a store's free space, and waits until all stores have learned of it.
 fn leave(cluster: &mut Cluster, store: u64, available: u64) {
     let machine = cluster.machines.get_mut(&StoreId(store)).unwrap();
     machine.space = Some(DiskSpace { total: TOTAL, available, id: 0 });
@@ -25,7 +25,7 @@ fn fill(cluster: &mut Cluster, store: u64) {
     assert!(cluster.store(store).handle.is_full());
 }
 
-/// Puts a pair through whoever leads, once.
+/// Makes one attempt to write a pair through the current leader.
 fn try_put(cluster: &mut Cluster, key: &str, value: &str) -> Result<WriteResult, RequestError> {
     let region = cluster.region_of(key.as_bytes());
     let leader = cluster.await_leader(region.id.0);
@@ -81,7 +81,7 @@ fn a_follower_on_a_full_disk_gets_nothing_while_the_others_decide_and_all_of_it_
     for n in 0..200 {
         cluster.put(&format!("k{n:03}"), "v");
     }
-    // The log does not go back so far any more.
+    // Wait until the log is truncated past the entries that store 2 lacks.
     cluster.run(10 * SECOND);
     assert_eq!(cluster.contents(2).len(), 0);
     assert_eq!(cluster.snapshots_carried, before);
@@ -127,7 +127,7 @@ fn a_replica_can_be_removed_from_a_full_store_which_gets_its_space_back() {
     });
 }
 
-/// Store 2 is full, and lacks more than it would get at once.
+/// Fills the disk of store 2, and writes more than a full follower would be sent immediately.
 fn outrun_full_store(cluster: &mut Cluster) {
     cluster.transfer(1, 1);
     fill(cluster, 2);

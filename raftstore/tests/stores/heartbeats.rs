@@ -8,7 +8,7 @@ use esker_raftstore::{Admin, RequestContext, StoreConfig};
 
 use crate::cluster::{Cluster, TICK, config, value};
 
-/// What the last report of a store said was read and written of region 1, if it made one.
+/// The traffic of region 1 in a store's last report, if the store has sent one.
 fn reported(cluster: &Cluster, store: u64) -> Option<Traffic> {
     let reports = cluster.machines[&StoreId(store)].sent.reports.lock();
     reports.get(&1).map(|report| Traffic {
@@ -68,7 +68,7 @@ fn a_new_leader_of_placement_learns_of_all_regions_soon_and_not_of_all_at_once()
     cluster.settle();
     let at_once = reported(&cluster);
     assert!((1..=PARTS).contains(&at_once), "{at_once} reports at once");
-    // What is new does not wait for its turn.
+    // A change is reported immediately, without waiting for the region's turn.
     let region = cluster.region_of(b"x").id;
     let parts = cluster.split(region.0, &["x"]);
     let reports = cluster.machines[&StoreId(1)].sent.reports.lock().clone();
@@ -79,7 +79,7 @@ fn a_new_leader_of_placement_learns_of_all_regions_soon_and_not_of_all_at_once()
 
 #[test]
 fn a_new_leader_of_placement_learns_of_a_region_however_many_messages_wait_in_its_store() {
-    // It would be reported by itself much later.
+    // Make the periodic report too rare to affect the test.
     let region_report_interval = Duration::from_secs(1_000);
     let mut cluster = Cluster::with(1, StoreConfig { region_report_interval, ..config() });
     cluster.await_leader(1);
@@ -96,7 +96,7 @@ fn a_new_leader_of_placement_learns_of_a_region_however_many_messages_wait_in_it
 
 #[test]
 fn placement_hears_at_once_that_a_replica_is_filled_also_while_another_one_is_away() {
-    // By itself, the leader would report it much later.
+    // Make the periodic report too rare to affect the test.
     let region_report_interval = Duration::from_secs(1_000);
     let mut cluster = Cluster::with(4, StoreConfig { region_report_interval, ..config() });
     cluster.await_leader(1);
@@ -112,7 +112,7 @@ fn placement_hears_at_once_that_a_replica_is_filled_also_while_another_one_is_aw
     cluster.slow_snapshots.insert(RegionId(1));
     cluster.admin(1, &Admin::ChangePeers(vec![PeerChange::AddLearner(new)]));
     let is_reported = |cluster: &mut Cluster, is_pending: bool| {
-        // The region does not quiesced meanwhile, which would be told.
+        // Keep writing so that the region does not quiesce, which would trigger a report.
         cluster.put("key", "value");
         let reports = cluster.machines[&StoreId(1)].sent.reports.lock();
         let pending = reports.get(&1).map(|report| &report.pending);
@@ -122,7 +122,8 @@ fn placement_hears_at_once_that_a_replica_is_filled_also_while_another_one_is_aw
     };
     cluster.run_until("both are told to be pending", |cluster| is_reported(cluster, true));
     cluster.slow_snapshots.clear();
-    // Some seconds later the leader would tell that store 3 is down, and the rest with it.
+    // A few seconds later the leader would report store 3 as down, which would hide a missing
+    // report.
     for _ in 0..200 {
         if is_reported(&mut cluster, false) {
             return;

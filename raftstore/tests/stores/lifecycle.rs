@@ -31,7 +31,7 @@ fn a_cluster_grows_splits_changes_leaders_and_survives_a_crash() {
     for n in 0..50 {
         cluster.put(&format!("key-{n:03}"), "after");
     }
-    // Everything that store 2 was told last is in its memory only.
+    // The latest writes are only in store 2's memory.
     cluster.crash(2);
     for n in 0..25 {
         cluster.put(&format!("key-{n:03}"), "while store 2 was down");
@@ -61,8 +61,8 @@ fn a_store_that_crashes_before_its_log_write_has_promised_nothing() {
     cluster.crash(1);
     cluster.start(StoreId(2));
     cluster.start(StoreId(3));
-    // The two that never held it form a majority: the write may be gone, the
-    // acknowledged one may not.
+    // The two stores that never held the write form a majority. That write may be lost, but the
+    // acknowledged one must not be.
     assert_eq!(cluster.get("a").as_deref(), Some("1"));
     cluster.start(StoreId(1));
     cluster.put("b", "3");
@@ -109,14 +109,14 @@ fn a_replica_whose_log_was_truncated_while_it_was_away_comes_back_by_snapshot() 
     cluster.await_agreement(&[1, 2, 3]);
     assert!(cluster.snapshots_carried > carried, "it came back without a snapshot");
     assert_eq!(cluster.contents(3).len(), 200);
-    // And goes on as a member like any other.
+    // The replica then works like any other member.
     cluster.transfer(1, 3);
     cluster.put("last", "z");
     cluster.restart(3);
     cluster.await_agreement(&[1, 2, 3]);
 }
 
-/// Cuts store 3 off, until store 1, which leads, does not have any more what store 3 needs.
+/// Isolates store 3 until the leader, store 1, has truncated the entries that store 3 needs.
 fn leave_store_3_behind_the_log(cluster: &mut Cluster) {
     cluster.await_agreement(&[1, 2, 3]);
     cluster.isolate(3);
@@ -200,7 +200,7 @@ fn a_transfer_that_meets_another_one_is_to_be_asked_for_again() {
 async fn writes_that_meet_a_transfer_are_held_and_sent_again_whole() {
     let mut cluster = Cluster::led_by(1);
     let (region, handle) = (cluster.region_on(1, 1).unwrap(), cluster.store(1).handle.clone());
-    // The target does not hear that it is to campaign.
+    // The target does not receive the TimeoutNow.
     cluster.broken_links.insert((StoreId(1), StoreId(2)));
     let transfer = Admin::TransferLeader(Some(region.peer_on(StoreId(2)).unwrap().id));
     let mut begun = handle.admin(region.id, region.epoch, transfer).start().unwrap();
@@ -210,7 +210,7 @@ async fn writes_that_meet_a_transfer_are_held_and_sent_again_whole() {
         let puts = keys.map(|key| Cluster::put_of(key, key)).into();
         handle.write(region.id, Cluster::context(&region), puts)
     });
-    // They share an entry, which the group refuses, and do so again.
+    // The writes share an entry, which the group refuses. That repeats on every retry.
     for _ in 0..4 {
         for write in &mut writes {
             assert!(poll!(write).is_pending());
@@ -257,8 +257,8 @@ fn a_write_that_is_proposed_before_a_split_and_applied_after_it_is_refused_on_ev
             peers: [51, 52, 53].map(PeerId).to_vec(),
         }],
     };
-    // Both wait in one inbox: the split is proposed at once, the write at the
-    // end of the same turn, under the epoch of before.
+    // Both requests wait in one inbox. The split is proposed at once, and the write at the end of
+    // the same turn, under the old epoch.
     let handle = cluster.store(1).handle.clone();
     let mut done = handle.admin(RegionId(1), region.epoch, split).start().unwrap();
     let mut response = cluster.start_put(1, &region, "z", "lost").unwrap();

@@ -12,7 +12,8 @@ use crate::cluster::{Cluster, TICK, config};
 const IN_A_TICK: usize = 20;
 const KEYS: usize = 1_000;
 
-/// One store that leads one region, which may be split when it has a good half of the requests.
+/// One store that leads one region. The region may be split when it has 60 % of the store's
+/// requests.
 fn alone() -> Cluster {
     let load_limits = LoadLimits { requests: 100, percent: 60 };
     let mut cluster = Cluster::with(1, StoreConfig { load_limits, ..config() });
@@ -30,8 +31,8 @@ fn any(request: usize) -> usize {
     ((request as u64).wrapping_mul(FACTOR) >> 40) as usize % KEYS
 }
 
-/// Reads the key that `number` returns for each request, and writes it now and then. Returns the
-/// regions that are to be split.
+/// Reads the key that `number` returns for each request, and occasionally writes it. Returns the
+/// regions that the store wants split.
 fn ask(
     cluster: &mut Cluster,
     time: Duration,
@@ -85,7 +86,7 @@ fn a_region_with_one_hot_key_is_never_split() {
 #[test]
 fn a_region_with_moving_load_is_not_split() {
     let mut cluster = alone();
-    // Keys in the order of the time, as many clients write them.
+    // The keys increase with time, which is a common write pattern.
     let rising = |request: usize| request / 100;
     let splits = ask(&mut cluster, Duration::from_secs(90), rising);
     assert!(splits.is_empty(), "{splits:?}");

@@ -1,6 +1,6 @@
-//! Whole stores driven by one thread: the parts that run in production, a virtual
-//! clock, a scripted network, RocksDB in memory. No thread, no sleep: what happens
-//! is what the test makes happen, and happens the same way each time.
+//! Tests of whole stores that one thread drives. They use the production components with a virtual
+//! clock, a scripted network and an in-memory RocksDB. There are no threads and no sleeps, so every
+//! run is deterministic.
 
 mod backpressure;
 mod balance;

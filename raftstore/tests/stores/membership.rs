@@ -83,7 +83,7 @@ fn a_replica_that_was_removed_while_it_was_away_does_not_disturb_and_goes() {
     assert_eq!(cluster.region_on(3, 1), None);
 }
 
-/// Stores that flush nothing but what they must.
+/// A cluster whose stores never flush on a timer.
 fn unflushed() -> Cluster {
     let never = Duration::from_secs(3600);
     let config = StoreConfig { flush_after: never, flush_files_after: never, ..config() };
@@ -109,7 +109,8 @@ fn a_removal_redone_after_a_crash_keeps_the_data_of_a_later_replica() {
     cluster.await_leader(child.0);
     cluster.put("b", "2");
     cluster.run_until("store 3 has it", |cluster| cluster.contents(3).contains_key("b"));
-    // The parent leaves again. Of that the engine keeps what was written before the removal.
+    // The parent leaves again. After the crash, the engine has only what was written before this
+    // removal.
     remove(&mut cluster, 1, 3);
     cluster.run_until("it has left again", |cluster| cluster.region_on(3, 1).is_none());
     cluster.restart(3);
@@ -174,7 +175,7 @@ fn a_replica_that_was_removed_after_all_that_it_knows_had_left_goes_when_it_is_t
     let stale = |store| cluster.machines[&StoreId(store)].sent.stale.lock().len();
     assert_eq!([3, 4, 5].map(stale), [3, 0, 0], "after about 10, 20 and 40 s");
 
-    // A member is none the worse for asking.
+    // The query does no harm to a replica that is still a member.
     for store in [3, 5] {
         cluster.store(store).handle.ask_for_membership(RegionId(1), members.clone());
     }
@@ -184,7 +185,7 @@ fn a_replica_that_was_removed_after_all_that_it_knows_had_left_goes_when_it_is_t
 
 #[test]
 fn a_region_that_was_split_off_one_that_left_the_store_survives_a_crash() {
-    // Nothing is flushed but what the store itself needs.
+    // Disable periodic flushes.
     let never = Duration::from_secs(3600);
     let mut cluster = Cluster::replicated_with(StoreConfig { flush_after: never, ..config() });
     cluster.transfer(1, 1);
@@ -353,7 +354,7 @@ fn the_last_peer_is_not_stuck_when_the_leader_that_left_did_not_tell_it_of_the_c
     let handle = cluster.store(1).handle.clone();
     let removal = Admin::ChangePeers(vec![PeerChange::Remove(me.into())]);
     let _asked = handle.admin(RegionId(1), region.epoch, removal).start().unwrap();
-    // The append goes out; the acknowledgement comes back; nothing after that.
+    // The append and its acknowledgement are delivered, and nothing after that.
     let before = cluster.store(2).handle.clone();
     cluster.step();
     cluster.step();
@@ -390,8 +391,8 @@ fn a_split_that_a_follower_applies_late_loses_neither_data_nor_its_first_electio
     cluster.await_agreement(&[1, 2, 3]);
 }
 
-/// Region 1 on stores 1 and 2. Store 3 is to have it, too: the snapshot for it was taken, and is
-/// long in flight. Then the region is split. Returns the new region.
+/// Puts region 1 on stores 1 and 2, and starts adding a replica on store 3, whose snapshot is
+/// delayed in flight. Then splits the region, and returns the new region's id.
 fn split_while_a_snapshot_is_in_flight(cluster: &mut Cluster) -> u64 {
     cluster.await_leader(1);
     cluster.add_replica(1, 2);
@@ -410,7 +411,8 @@ fn split_while_a_snapshot_is_in_flight(cluster: &mut Cluster) -> u64 {
     parts.iter().find(|part| part.id != RegionId(1)).unwrap().id.0
 }
 
-/// The snapshot of region 1 arrives on store 3, from before the split, and then the split.
+/// Delivers to store 3 the snapshot of region 1 from before the split, and waits until it has
+/// applied the split.
 fn apply_the_split_on_store_3(cluster: &mut Cluster) {
     assert!(cluster.machines[&StoreId(1)].sent.has_snapshot_of(1));
     cluster.slow_snapshots.remove(&RegionId(1));

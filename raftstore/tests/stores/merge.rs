@@ -77,7 +77,7 @@ impl Pair {
         self.cluster.run(Duration::from_secs(2));
     }
 
-    /// Until the source's replica on this store was told by another store that it is to go.
+    /// Runs until another store has told the source's replica on `store` that it is gone.
     fn run_until_reported(&mut self, store: u64) {
         let told = (RegionId(self.source), StoreId(store));
         self.cluster.carried = Some(Vec::new());
@@ -91,7 +91,7 @@ impl Pair {
         self.cluster.carried = None;
     }
 
-    /// Writes to the target until its leader has forgotten what store 3 needs.
+    /// Writes to the target until its leader has truncated the entries that store 3 needs.
     fn outrun_store_3(&mut self) {
         for n in 0..200 {
             self.cluster.put(&format!("new-{n}"), "y");
@@ -132,7 +132,7 @@ fn a_region_is_merged_into_its_neighbour_and_all_its_data_survives_a_crash() {
     assert_eq!(cluster.get("b").as_deref(), Some("4"));
     assert_eq!(cluster.get("z").as_deref(), Some("2"));
     pair.await_end(&[1, 2, 3]);
-    // And what was merged is split again.
+    // The merged region can be split again.
     pair.cluster.split(pair.target, &["m"]);
     pair.cluster.put("a", "5");
     pair.cluster.await_agreement(&[1, 2, 3]);
@@ -161,7 +161,7 @@ fn regions_are_merged_on_stores_with_different_numbers_of_threads() {
     pair.cluster.put("b", "3");
     pair.merge();
     pair.await_end(&[1, 2, 3]);
-    // What was not flushed is done again, on other threads than before.
+    // Unflushed entries are replayed, on different threads than before.
     restart(&mut pair.cluster, [(1, 4), (7, 1), (3, 3)]);
     pair.await_end(&[1, 2, 3]);
     pair.cluster.put("c", "4");
@@ -176,8 +176,8 @@ fn a_placement_that_was_away_for_a_while_hears_which_region_was_merged() {
     pair.await_end(&[1, 2, 3]);
     let Pair { mut cluster, source, target } = pair;
     let leader = cluster.await_leader(target);
-    // It knows the regions as they were when they was quiescent, and holds that against others for
-    // long.
+    // Placement knows the regions as they were when they quiesced, and keeps their ranges against
+    // other reports for a long time.
     cluster.run(Duration::from_secs(70));
     cluster.store(leader).handle.report_all();
     cluster.run(REPORT_ALL_WITHIN);
@@ -200,7 +200,7 @@ fn a_merge_is_given_up_when_a_replica_does_not_come_along_and_the_region_goes_on
     pair.cluster.machines.get_mut(&StoreId(3)).unwrap().stuck_apply = true;
     pair.merge();
     let before = pair.cluster.region_on(1, pair.source).unwrap();
-    // Nobody is served meanwhile: another region may be about to have these keys.
+    // The source serves no requests meanwhile, because another region may be about to own its keys.
     let mut read = pair.cluster.start_read(1, &before, Cluster::context(&before));
     let mut write = pair.cluster.start_put(1, &before, "a", "lost").unwrap();
     pair.cluster.settle();
@@ -247,7 +247,8 @@ fn a_region_whose_neighbour_changes_first_is_not_merged() {
     assert_eq!(pair.cluster.get("a").as_deref(), Some("3"));
 }
 
-/// The neighbour is split just before it is to take the region over. Both are in its log, and the second is late.
+/// The target is split just before it would absorb the source. Both entries are in its log, and the
+/// merge comes too late.
 #[test]
 fn a_region_that_goes_on_is_not_taken_over_by_an_entry_that_is_committed_later() {
     let mut pair = Pair::new();
@@ -259,7 +260,7 @@ fn a_region_that_goes_on_is_not_taken_over_by_an_entry_that_is_committed_later()
             cluster.machines.get_mut(&StoreId(store)).unwrap().stuck_disk = stuck;
         }
     };
-    // The region's leader waits for store 3. Meanwhile it is not decided yet that the neighbour is split.
+    // The source's leader waits for store 3. Meanwhile the target's split is not committed yet.
     pair.cluster.machines.get_mut(&StoreId(3)).unwrap().stuck_apply = true;
     pair.merge();
     stick_disks(&mut pair.cluster, true);
@@ -269,7 +270,8 @@ fn a_region_that_goes_on_is_not_taken_over_by_an_entry_that_is_committed_later()
     let handle = pair.cluster.store(1).handle.clone();
     let mut splitting = handle.admin(whole.id, whole.epoch, split).start().unwrap();
     pair.cluster.settle();
-    // Now store 3 is ready. The leader has the neighbour take the region over, and only store 1 hears of that.
+    // Now store 3 is ready. The leader proposes the merge to the target, and only store 1 receives
+    // that entry.
     pair.cluster.lose(move |message| {
         let Address { region, from, .. } = message.address;
         (region, from.store) == (RegionId(target), StoreId(1))
@@ -330,8 +332,8 @@ fn a_replica_that_gets_its_neighbours_data_by_a_snapshot_ends_with_its_own() {
     pair.cluster.await_agreement(&[1, 2, 3]);
 }
 
-/// Store 1 has seen the merge, and store 2 is yet to apply it. Store 3 gets its neighbour as it is afterwards,
-/// without the region's keys, which another region has by then.
+/// Store 1 has applied the merge, and store 2 has not yet. Store 3 gets a later snapshot of the
+/// target that lacks the source's keys, because a third region owns them by then.
 #[test]
 fn a_store_that_missed_a_merge_does_not_say_that_it_was_refused() {
     let mut pair = Pair::new();
@@ -346,7 +348,8 @@ fn a_store_that_missed_a_merge_does_not_say_that_it_was_refused() {
     pair.cluster.split(target, &["m"]);
     pair.outrun_store_3();
     pair.cluster.heal();
-    // The two replicas that are left of the region are a majority, and nobody tells them that it is over.
+    // The source's two remaining replicas are a majority, and are never told that the region is
+    // gone.
     pair.cluster.lose(move |message| {
         message.address.region == RegionId(source) && matches!(message.content, Content::Gone)
     });
@@ -373,7 +376,8 @@ fn a_store_that_missed_a_merge_does_not_say_that_it_was_refused() {
     pair.cluster.await_agreement(&[1, 2, 3]);
 }
 
-/// The others say already that the region is over, and the entry that takes it over is still to come.
+/// The other stores already report the source as gone, while the entry that absorbs it has yet to
+/// arrive.
 #[test]
 fn a_replica_that_was_merged_stays_until_its_neighbours_has_taken_it_over() {
     let mut pair = Pair::new();
@@ -394,7 +398,8 @@ fn a_replica_that_was_merged_stays_until_its_neighbours_has_taken_it_over() {
     pair.cluster.await_agreement(&[1, 2, 3]);
 }
 
-/// The neighbour's replica may still come to the entry that takes the region over, and must find it here.
+/// The target's replica may still reach the entry that absorbs the source, and must then find the
+/// source on its store.
 #[test]
 fn a_replica_that_was_merged_stays_until_its_neighbours_has_left() {
     let mut pair = Pair::new();
@@ -404,7 +409,7 @@ fn a_replica_that_was_merged_stays_until_its_neighbours_has_left() {
     pair.cluster.machines.get_mut(&StoreId(3)).unwrap().stuck_apply = true;
     pair.await_end(&[1, 2]);
     let cluster = &mut pair.cluster;
-    // So that it hears of its removal from others, and not from its log.
+    // Isolate store 3, so that it learns of its removal from other stores and not from its log.
     cluster.isolate(3);
     let away = *cluster.region_on(1, target).unwrap().peer_on(StoreId(3)).unwrap();
     cluster.admin(target, &Admin::ChangePeers(vec![PeerChange::Remove(away.into())]));
@@ -420,13 +425,14 @@ fn a_replica_that_was_merged_stays_until_its_neighbours_has_left() {
     });
 }
 
-/// Store 3 was away when both regions left it and became one. It gets a replica of that one, and the old replica
-/// of the source learns only then that it is to go.
+/// Store 3 was down while both regions left it and were merged. It gets a replica of the merged
+/// region, and only then does its old replica of the source learn that it is gone.
 #[test]
 fn a_replica_that_leaves_after_its_region_was_taken_over_leaves_the_data_there() {
     let mut pair = Pair::new();
     let (source, target) = (pair.source, pair.target);
-    // It waits to be merged, and nobody hears that. So the others give the merge up.
+    // Store 3's replica prepares for the merge, but the leader never hears that, so the others
+    // abort the merge.
     pair.cluster.broken_links.insert((StoreId(3), StoreId(1)));
     pair.merge();
     assert_eq!(pair.cluster.region_on(3, source), pair.cluster.region_on(1, source));
@@ -450,7 +456,8 @@ fn a_replica_that_leaves_after_its_region_was_taken_over_leaves_the_data_there()
     pair.cluster.run_until("a snapshot is in flight", |cluster| {
         cluster.machines[&StoreId(1)].sent.has_snapshot_of(target)
     });
-    // The snapshot is to be put in place first, and the old replica's data is to be removed after that.
+    // Stall the installer, so that the snapshot is installed first and the old replica's data is
+    // removed afterwards.
     pair.cluster.machines.get_mut(&StoreId(3)).unwrap().stuck_installer = true;
     let carried = pair.cluster.snapshots_carried;
     pair.cluster.slow_snapshots.clear();
@@ -462,8 +469,9 @@ fn a_replica_that_leaves_after_its_region_was_taken_over_leaves_the_data_there()
     assert_eq!(pair.cluster.local(3, "a").as_deref(), Some("3"));
 }
 
-/// The merge was given up, and a part of the source was merged later. Store 3 cannot tell that from a merge of all of
-/// it, and keeps the source's log until the target's snapshot is durable.
+/// The merge was aborted, and a part of the source was merged later. Store 3 cannot distinguish
+/// that from a merge of the whole source, and keeps the source's log until the target's snapshot is
+/// durable.
 #[test]
 fn the_log_of_a_new_replica_is_not_dropped_with_that_of_a_merged_one() {
     let flush_after = Duration::from_secs(20);
@@ -522,7 +530,8 @@ fn a_replica_that_was_away_during_a_long_merge_catches_up_by_the_log() {
     pair.cluster.put("a", "3");
 }
 
-/// Store 3 gets the target by a snapshot, and cannot tell what became of the merge. Store 1, which is next, is down.
+/// Store 3 gets the target from a snapshot, and cannot tell the outcome of the merge. Store 1, the
+/// next candidate for leadership, is down.
 #[test]
 fn a_leader_that_missed_a_refusal_transfers_leadership_to_a_replica_that_responds() {
     let mut pair = Pair::new();

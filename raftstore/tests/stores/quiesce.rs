@@ -13,10 +13,10 @@ fn quiescing() -> StoreConfig {
     StoreConfig { quiesce_idle_regions: true, ..config() }
 }
 
-/// Long after a region has quiesced.
+/// A period that is much longer than a region needs to quiesce.
 const LONG: Duration = Duration::from_secs(20);
 
-/// How many messages of regions the network carries in that time.
+/// The number of region messages that the network carries during `LONG`.
 fn carried(cluster: &mut Cluster) -> usize {
     cluster.carried = Some(Vec::new());
     cluster.run(LONG);
@@ -47,7 +47,7 @@ fn an_idle_region_sends_nothing_and_its_leader_reads_at_once() {
     cluster.run(Duration::from_secs(2));
     assert_eq!(carried(&mut cluster), 0);
 
-    // One that only followed costs nothing but a question from time to time.
+    // The loss of a follower's store causes only an occasional probe.
     let follower = (1..=3).find(|store| *store != leader).unwrap();
     cluster.crash(follower);
     cluster.run(Duration::from_secs(2));
@@ -199,7 +199,7 @@ fn regions_that_a_lost_store_only_followed_stay_quiescent() {
     let reported = cluster.machines[&StoreId(leader)].sent.reports.lock()[&1].clone();
     assert_eq!(reported.down.len(), 1, "placement knows");
 
-    // It is taken along when it is back.
+    // When the store is back, its replica quiesces too.
     cluster.start(StoreId(followers[0]));
     cluster.run(Duration::from_secs(5));
     assert_eq!(cluster.store(followers[0]).handle.quiesce_counts().quiescent(), 1);
@@ -210,7 +210,7 @@ fn regions_that_a_lost_store_only_followed_stay_quiescent() {
 
 #[test]
 fn placement_hears_that_a_replica_is_down_whenever_its_store_was_lost() {
-    // Before, between and after the two reports that say that nobody uses the region.
+    // The store is lost before, between or after the two reports that the region is idle.
     for waited in [4, 12, 20].map(Duration::from_secs) {
         let mut cluster = Cluster::replicated_with(quiescing());
         cluster.put("a", "1");
@@ -240,7 +240,7 @@ fn regions_sleep_without_a_store_that_was_lost_before_their_leaders_store_starte
     cluster.run(LONG);
     assert_eq!(woken(&cluster), before, "there is nobody to wake for");
 
-    // It is taken along when it is back.
+    // When the store is back, its replica quiesces too.
     cluster.start(StoreId(followers[0]));
     cluster.run(Duration::from_secs(5));
     assert_eq!(cluster.store(followers[0]).handle.quiesce_counts().quiescent(), 1);
@@ -261,8 +261,8 @@ fn a_quiescent_region_is_reported_twice_to_a_new_placement_leader() {
     assert!(sent.reports.lock().contains_key(&1));
 }
 
-/// Quiescent Regions whose leaders' store was lost, at the moment when the first of them notices
-/// it. Returns the regions, and the stores that are left.
+/// Many quiescent regions whose leaders' store was lost, at the moment when the first of them
+/// notices. Returns the regions and the remaining stores.
 fn many_without_their_leader() -> (Cluster, Vec<Region>, Vec<u64>) {
     let (mut cluster, leader) = quiescent_cluster();
     let keys: Vec<String> = (1..600).map(|number| format!("k{number:03}")).collect();

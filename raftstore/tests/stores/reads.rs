@@ -19,11 +19,11 @@ fn a_leader_serves_reads_locally_only_under_a_lease() {
     cluster.put("a", "1");
     let region = cluster.region_of(b"a");
     assert!(cluster.store(1).handle.holds_lease(RegionId(1)));
-    // Not one turn is taken: the response comes on this thread.
+    // No worker takes a turn, so the response must come from this thread.
     let mut response = cluster.start_read(1, &region, Cluster::context(&region));
     assert_eq!(value(&response.try_recv().unwrap().unwrap(), "a").as_deref(), Some("1"));
 
-    // Longer than any lease, and nobody had a turn.
+    // Wait for longer than any lease lasts.
     cluster.isolate(1);
     cluster.run(Duration::from_millis(960));
     assert!(!cluster.store(1).handle.holds_lease(RegionId(1)));
@@ -50,10 +50,11 @@ fn a_deposed_leader_serves_no_reads() {
     }
 }
 
-/// What a reader has told a store because it led, the next leader does not know (tikv#9721).
+/// A read may have left state on the store because it was the leader, and the next leader does not
+/// have that state (tikv#9721).
 ///
-/// A turn takes messages before requests. So a read comes first only where both were passed on, behind a
-/// region that changes its worker.
+/// A turn handles messages before requests. So a read is handled first only if both were forwarded
+/// after a region that is moving to another worker.
 #[test]
 fn a_read_that_waits_while_its_leader_is_deposed_is_not_confirmed_by_the_next_one() {
     let config = StoreConfig { worker_excess: 10, quiesce_idle_regions: false, ..config() };
@@ -66,7 +67,7 @@ fn a_read_that_waits_while_its_leader_is_deposed_is_not_confirmed_by_the_next_on
     let of_first = regions.iter().filter(|region| handle.worker_of(region.id) == 0).count();
     let hung = usize::from(of_first >= regions.len() / 2);
     regions.retain(|region| handle.worker_of(region.id) != hung);
-    // A worker that hangs has nothing to do, so it is given a region.
+    // A hung worker appears idle, so a region is moved to it.
     cluster.machines.get_mut(&StoreId(1)).unwrap().hung_worker = Some(hung);
     let mut given = None;
     cluster.run_until("a region is between two workers", |cluster| {
@@ -133,8 +134,8 @@ fn a_lease_does_not_outlive_a_transfer() {
     assert!(!matches!(response.try_recv(), Ok(Ok(_))), "a stale read");
 }
 
-/// What a reader gets that has checked store 1's lease of region 1, and is held up while something
-/// happens before it takes its view of the engine.
+/// The result of a read that has checked store 1's lease of region 1, and then stalls while
+/// `happens` runs, before it takes its view of the engine.
 fn read_while(cluster: &mut Cluster, happens: impl FnOnce(&mut Cluster)) -> Option<RegionSnapshot> {
     let region = cluster.region_on(1, 1).unwrap();
     let handle = cluster.store(1).handle.clone();
@@ -151,7 +152,8 @@ fn read_while(cluster: &mut Cluster, happens: impl FnOnce(&mut Cluster)) -> Opti
     found
 }
 
-/// Store 1 led, and the others go on without what it needs to follow them by its log.
+/// Isolates the leader, store 1, until the others have truncated the entries that it needs to catch
+/// up.
 fn replaced_while_cut_off(cluster: &mut Cluster) {
     cluster.isolate(1);
     cluster.run_until("another leader", |cluster| matches!(cluster.leader(1), Some(2 | 3)));
@@ -171,7 +173,7 @@ fn a_reader_that_is_held_up_gets_nothing_from_a_store_that_was_deposed_and_took_
     cluster.put("a", "1");
     let found = read_while(&mut cluster, |_| ()).expect("nothing happened");
     assert_eq!(value(&found, "a").as_deref(), Some("1"));
-    // The installation ends in its middle, as it may be when the view is taken.
+    // The installation stops halfway, which is a state that a reader's view could capture.
     cluster.lost_files = true;
     let found = read_while(&mut cluster, |cluster| {
         replaced_while_cut_off(cluster);
@@ -261,7 +263,8 @@ fn a_leader_whose_split_is_refused_when_it_is_applied_reads_under_its_lease_agai
         let handle = cluster.store(store).handle.clone();
         handle.admin(RegionId(1), region.epoch, split(child)).start().unwrap()
     };
-    // Store 2 has the split in its log, leads, and has not applied it: it takes another one.
+    // Store 2 has the split in its log but has not applied it when it becomes leader, so it accepts
+    // another split.
     cluster.machines.get_mut(&StoreId(2)).unwrap().stuck_apply = true;
     let mut first = ask(&cluster, 1, 50);
     cluster.run(Duration::from_millis(200));
@@ -309,7 +312,7 @@ fn a_follower_shows_nothing_that_its_leader_would_not_show_under_its_lease() {
     let mut at_follower = cluster.start_read(2, &region, context);
     cluster.run(Duration::from_millis(300));
     let seen = at_follower.try_recv();
-    // What a reader who has asked the follower then finds at the leader.
+    // A client that has read from the follower then reads from the leader.
     let mut at_leader = cluster.start_read(1, &region, Cluster::context(&region));
     cluster.settle();
     let found = at_leader.try_recv().unwrap().unwrap();
@@ -371,7 +374,7 @@ fn a_request_for_another_peer_or_region_is_told_so() {
     assert_eq!(response.try_recv().unwrap(), Err(RequestError::RegionNotFound(RegionId(999))));
 }
 
-/// A clock during whose reading a message arrives.
+/// A clock that delivers a message while it is being read.
 struct Racing {
     time: Time,
     store: StoreHandle,
@@ -391,9 +394,9 @@ impl Clock for Racing {
 
 #[test]
 fn a_message_is_never_taken_with_a_time_from_before_it_came() {
-    // A follower promises its leader not to vote for another for a while from when it heard of it.
-    // Counted from an earlier moment, the promise could end before the lease that stays quiescent
-    // it.
+    // A follower promises not to vote for another peer for a period after it hears from its leader.
+    // If that period were counted from an earlier time, the promise could end before the lease that
+    // relies on it.
     let mut cluster = Cluster::led_by(1);
     cluster.run(Duration::from_secs(1));
     let region = cluster.region_on(2, 1).unwrap();
@@ -429,7 +432,7 @@ fn a_message_is_never_taken_with_a_time_from_before_it_came() {
 fn a_store_with_a_full_inbox_says_that_it_is_busy_and_goes_on() {
     let mut cluster = Cluster::led_by(1);
     let region = cluster.region_of(b"a");
-    // Nobody takes a turn meanwhile.
+    // No worker takes a turn meanwhile.
     let mut responses = Vec::new();
     let refused = loop {
         match cluster.start_put(1, &region, "a", "1") {

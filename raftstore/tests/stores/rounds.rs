@@ -39,12 +39,12 @@ fn machine(cluster: &mut Cluster, store: u64) -> &mut Machine {
     cluster.machines.get_mut(&StoreId(store)).unwrap()
 }
 
-/// Begins so many writes of one key at store 1.
+/// Starts `count` writes of one key at store 1.
 fn start(cluster: &Cluster, region: &Region, key: &str, count: usize) -> Writing {
     (0..count).map(|_| cluster.start_put(1, region, key, "v").unwrap()).collect()
 }
 
-/// The entries of writes that must have been acknowledged.
+/// The log indexes of the writes, which must all have been acknowledged.
 #[track_caller]
 fn entries(writing: Writing) -> Vec<u64> {
     let index = |mut response: ResponseReceiver<WriteResult>| {

@@ -20,7 +20,7 @@ pub fn led_by_the_first() -> (Cluster, Vec<u64>) {
     led_by_the_first_between(&["h", "p"])
 }
 
-/// The same with regions that begin at these keys, and one before them.
+/// Three stores, with the keyspace split at `keys` and all regions led by store 1.
 fn led_by_the_first_between(keys: &[&str]) -> (Cluster, Vec<u64>) {
     let mut cluster = Cluster::replicated();
     let parts = cluster.split(1, keys);
@@ -37,7 +37,7 @@ pub fn leaders(cluster: &mut Cluster, regions: &[u64]) -> Vec<Option<u64>> {
     regions.iter().map(|region| cluster.leader(*region)).collect()
 }
 
-/// Runs until store 1 leads none of the regions; how long that took.
+/// Runs until store 1 leads none of the regions, and returns how long that took.
 pub fn await_that_the_first_leads_none(cluster: &mut Cluster, regions: &[u64]) -> Duration {
     let mut waited = Duration::ZERO;
     while leaders(cluster, regions).iter().any(|leader| leader.is_none_or(|leader| leader == 1)) {
@@ -62,7 +62,7 @@ fn a_store_with_a_stalled_disk_sheds_all_leaders_within_two_seconds() {
     assert_eq!(cluster.get("a").as_deref(), Some("1"));
     drop(written);
 
-    // As long as the disk is not well, nobody chooses it.
+    // The store takes no leaders until its disk has been healthy for a while.
     cluster.run(30 * SECOND);
     stick(&mut cluster, 1, false);
     cluster.run(5 * SECOND);
@@ -76,7 +76,7 @@ fn a_store_with_a_stalled_disk_sheds_all_leaders_within_two_seconds() {
     cluster.await_agreement(&[1, 2, 3]);
 }
 
-/// Watches and follower reads go by that.
+/// Watches and follower reads rely on a store knowing which regions it leads.
 #[test]
 fn a_store_whose_transfers_have_failed_knows_that_it_still_leads() {
     let (mut cluster, regions) = led_by_the_first();
@@ -163,7 +163,7 @@ fn a_disk_that_is_as_slow_as_the_others_is_no_reason() {
 
 #[test]
 fn a_slow_store_campaigns_after_the_others() {
-    // So many that it is not by chance that another store was first everywhere.
+    // Use enough regions that another store cannot win every election by chance.
     let keys = ["b", "c", "d", "e", "f", "g", "h", "i", "j", "k"];
     let (mut cluster, regions) = led_by_the_first_between(&keys);
     stick(&mut cluster, 1, true);
@@ -175,11 +175,12 @@ fn a_slow_store_campaigns_after_the_others() {
     }
     stick(&mut cluster, 1, false);
     cluster.run(SECOND);
-    // Of the two that are left, the one that is well leads.
+    // Of the two remaining stores, the healthy one leads.
     cluster.isolate(2);
     for _ in 0..(6 * SECOND).as_millis() / TICK.as_millis() {
         cluster.run(TICK);
-        // Not even for a moment: it would transfer leadership soon.
+        // The slow store must not lead even briefly. Check every tick, because it would soon
+        // transfer leadership.
         for region in &regions {
             let role = cluster.status(1, *region).expect("it has a replica").role;
             assert_ne!(role, ReplicaRole::Leader, "region {region}");

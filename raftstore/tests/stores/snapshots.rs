@@ -22,7 +22,8 @@ fn with_keys(config: StoreConfig, keys: &[&str], value: &str) -> Cluster {
     cluster
 }
 
-/// Gives region 1 a learner on store 3. Returns when that is decided, and does not wait for its data.
+/// Adds a learner of region 1 on store 3. Returns when the change is applied, without waiting for
+/// the learner's data.
 fn add_learner(cluster: &mut Cluster) -> PeerLocation {
     let location = PeerLocation { peer: PeerId(cluster.allocate()), store: StoreId(3) };
     cluster.admin(1, &Admin::ChangePeers(vec![PeerChange::AddLearner(location)]));
@@ -55,7 +56,7 @@ fn a_region_gets_its_new_replica_by_one_snapshot_however_much_is_written_meanwhi
     cluster
         .run_until("store 3 has everything", |cluster| cluster.contents(3) == cluster.contents(1));
     assert_eq!(cluster.snapshots_carried, before + 1, "the log behind the first was gone");
-    // From then on it is dropped like any other.
+    // From then on the log is truncated as usual.
     let first = cluster.status(1, 1).unwrap().first;
     cluster.run_until("the log is short again", |cluster| {
         cluster.put("later", "v");
@@ -93,7 +94,7 @@ fn a_new_replicas_files_land_at_the_lowest_level_and_nothing_is_deleted_for_them
 
 #[test]
 fn a_snapshot_corrupted_in_flight_is_dropped_and_sent_again() {
-    // Two blocks of a snapshot.
+    // The values are large enough for a snapshot of two blocks.
     let value = "v".repeat(400 << 10);
     for corruption in [Corruption::Missing, Corruption::OutOfOrder, Corruption::Truncated] {
         let mut cluster = with_keys(config(), &["a", "b", "c", "d"], &value);
@@ -190,7 +191,7 @@ fn a_replica_that_is_removed_while_its_snapshot_is_put_in_place_goes_when_that_i
     let before = cluster.snapshots_carried;
     let first = add_learner(&mut cluster);
     cluster.run_until("a snapshot has come", |cluster| cluster.snapshots_carried > before);
-    // Another peer follows on the same store, whose leader speaks to it.
+    // A new peer replaces it on the same store, and the leader sends messages to that peer.
     let next = PeerLocation { peer: PeerId(cluster.allocate()), store: StoreId(3) };
     let change = vec![PeerChange::Remove(first), PeerChange::AddLearner(next)];
     cluster.admin(1, &Admin::ChangePeers(change));
@@ -208,7 +209,7 @@ fn a_replica_that_is_removed_while_its_snapshot_is_put_in_place_goes_when_that_i
 fn a_reader_keeps_its_view_of_a_region_that_leaves_the_store() {
     let mut cluster = with_keys(config(), &["a", "b"], "v");
     let region = cluster.region_on(1, 1).unwrap();
-    // So that the data is in files that lie in the region.
+    // Compact, so that the data is in files that lie entirely within the region.
     cluster.store(1).handle.engine().compact(Cf::Default, b"", None).unwrap();
     let mut reading = cluster.start_read(1, &region, Cluster::context(&region));
     cluster.settle();
@@ -240,7 +241,7 @@ fn a_log_that_was_large_gives_its_space_back() {
     const QUOTA_BYTES: u64 = 16 << 20;
     const VALUE: usize = 1 << 20;
     let mut cluster = with_keys(StoreConfig { log_bytes: QUOTA_BYTES, ..config() }, &[], "");
-    // What compresses would take little.
+    // Use random values, because compressible ones would take little space.
     let mut random = ChaCha8Rng::seed_from_u64(7);
     for _ in 0..30 {
         let value: String =

@@ -99,7 +99,7 @@ fn stores_paused_together_shed_no_leaders_while_their_regions_are_leaderless() {
     let (mut cluster, regions) = led_by_the_first();
     (1..=3).for_each(|store| freeze(&mut cluster, store));
     cluster.run(3 * SECOND);
-    // The network is back later than they are.
+    // The network recovers later than the stores do.
     (1..=3).for_each(|store| cluster.isolate(store));
     (1..=3).for_each(|store| thaw(&mut cluster, store));
     cluster.run(4 * SECOND);

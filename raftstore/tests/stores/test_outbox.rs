@@ -6,36 +6,36 @@ use esker_model::{Peer, Region, RegionId, RegionReport, StoreId, Term};
 use esker_raftstore::{Envelope, HotRegion, Outbox, RegionSnapshotSource};
 use parking_lot::Mutex;
 
-/// What a store put out and the network has not carried yet.
+/// A store's output that the network has not carried yet.
 #[derive(Default)]
 pub struct Sent {
     messages: Mutex<VecDeque<Envelope>>,
     snapshots: Mutex<VecDeque<(Envelope, RegionSnapshotSource)>>,
     pub reports: Mutex<BTreeMap<u64, RegionReport>>,
-    /// Regions that are to be split because of their load.
+    /// The regions that the store wants split because of their load.
     pub hot: Mutex<Vec<HotRegion>>,
-    /// Regions whose replicas here have long had no leader, once for each time that it was said.
+    /// The regions whose replicas here have long had no leader, with one item for each report.
     pub stale: Mutex<Vec<RegionId>>,
     /// What the store found when a leader contradicted a committed entry.
     pub divergence: Mutex<Option<String>>,
-    /// What was sent since a test began to listen.
+    /// The messages sent since a test called `listen`.
     heard: Mutex<Option<Vec<Envelope>>>,
     /// Stores that the cluster does not know.
     pub unknown_stores: Mutex<BTreeSet<StoreId>>,
 }
 
 impl Sent {
-    /// Messages that the network has not carried yet.
+    /// The number of messages that the network has not carried yet.
     pub fn waiting(&self) -> usize {
         self.messages.lock().len()
     }
 
-    /// The messages, for the network to carry them.
+    /// Takes the messages for the network to carry.
     pub fn take_messages(&self) -> VecDeque<Envelope> {
         std::mem::take(&mut *self.messages.lock())
     }
 
-    /// The snapshots, for the network to carry them; those of slow regions stay.
+    /// Takes the snapshots for the network to carry, except those of the `slow` regions.
     pub fn take_snapshots(
         &self,
         slow: &BTreeSet<RegionId>,
@@ -52,7 +52,8 @@ impl Sent {
         self.snapshots.lock().iter().any(|(sent, _)| sent.address.region == RegionId(region))
     }
 
-    /// What the store has sent since the last call, carried or not; nothing at the first.
+    /// Returns the messages sent since the last call, whether or not they were carried. The first
+    /// call returns none.
     pub fn listen(&self) -> Vec<Envelope> {
         self.heard.lock().replace(Vec::new()).unwrap_or_default()
     }

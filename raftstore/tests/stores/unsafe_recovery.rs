@@ -15,8 +15,8 @@ use crate::cluster::{Cluster, bytes, peer};
 /// More turns than any command needs.
 const TIMEOUT: usize = 1_000;
 
-/// Gives the stores so many turns while an operator's command waits for one of them. Returns the
-/// command's outcome, or `None` if it was killed before.
+/// Gives the stores up to `turns` turns while a recovery command runs. Returns the command's
+/// outcome, or `None` if it had not finished and was dropped.
 fn drive<T>(cluster: &mut Cluster, turns: usize, command: impl Future<Output = T>) -> Option<T> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
     runtime.block_on(async {
@@ -44,14 +44,14 @@ fn recover_for(
     drive(cluster, turns, command).map(Result::unwrap)
 }
 
-/// Has a region go on from the first of the survivors.
+/// Recovers a region from the first of the survivors.
 #[track_caller]
 fn recover(cluster: &mut Cluster, region: u64, survivors: &[u64]) -> Region {
     recover_for(cluster, TIMEOUT, region, survivors).expect("the command ends")
 }
 
-/// What store 1 was asked for goes to the other members, and is committed. `store` has the entry,
-/// and does not hear of that.
+/// Replicates and commits store 1's pending proposal. `store` receives the entry but does not learn
+/// that it is committed.
 #[track_caller]
 fn commit_without_telling(cluster: &mut Cluster, store: u64) {
     cluster.step();
@@ -210,7 +210,7 @@ fn a_survivor_in_the_middle_of_a_joint_change_leaves_it() {
     cluster.admin(1, &Admin::ChangePeers(vec![PeerChange::AddLearner(learner.into())]));
     cluster.put("a", "1");
     cluster.await_agreement(&[1, 2, 3, 4]);
-    // Store 4 is to vote in the place of store 2.
+    // Store 4 replaces store 2 as a voter.
     let old = *cluster.region_on(1, 1).unwrap().peer_on(StoreId(2)).unwrap();
     let change = vec![PeerChange::AddVoter(learner.into()), PeerChange::AddLearner(old.into())];
     ask(&cluster, Admin::ChangePeers(change));
@@ -316,7 +316,8 @@ fn four_of_five() -> Cluster {
     cluster
 }
 
-/// Removes the witness on store 5, and checks that the region goes on from store 4 with its data.
+/// Removes the witness on store 5, and checks that the region is recovered from store 4 with its
+/// data.
 #[track_caller]
 fn recover_without_the_witness(cluster: &mut Cluster) {
     let handle = cluster.store(5).handle.clone();
@@ -446,7 +447,8 @@ fn a_witness_that_is_left_alone_makes_place_for_an_empty_region() {
     assert_eq!(cluster.get("a").as_deref(), Some("2"));
 }
 
-/// Store 4 removes the lost members of the source, and then commits the merge. So it tells store 5 of later members.
+/// Store 4 removes the lost members of the source and then commits the merge, so its messages to
+/// store 5 name a later membership.
 #[test]
 fn a_survivor_keeps_the_source_of_a_merge_that_a_recovery_commits() {
     let mut cluster = Cluster::with_replicas(5, 5);

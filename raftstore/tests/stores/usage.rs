@@ -70,7 +70,8 @@ fn scans_leave_a_burst_of_writes_alone_and_resume_under_a_lasting_load() {
     assert_eq!(reported_keys(&cluster, 1), Some(11));
 }
 
-/// Writes large values to the files of three stores, and waits for their space once `kill` has made them dead.
+/// Writes large values to the files of three stores, makes them obsolete with `kill`, and waits
+/// until their space is reclaimed.
 fn space_returns(kill: impl Fn(&mut Cluster, &str)) {
     let mut cluster = Cluster::replicated();
     let mut random = ChaCha8Rng::seed_from_u64(1);

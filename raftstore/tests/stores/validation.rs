@@ -36,7 +36,7 @@ fn quiet() -> Cluster {
     cluster
 }
 
-/// All stores run, have what they had, and have it after a start, too.
+/// Checks that all stores run and have their data, before and after a restart.
 #[track_caller]
 fn is_unharmed(cluster: &mut Cluster) {
     cluster.put("after", "works");
@@ -79,7 +79,7 @@ fn address(region: &Region, from: Peer, to: Peer) -> Address {
     Address { region: region.id, from, to, epoch: region.epoch }
 }
 
-/// The part of a message that is for the group.
+/// The Raft part of a message.
 fn inside(message: &mut RaftMessage) -> Option<&mut wire::Consensus> {
     match &mut message.content {
         Some(raft_message::Content::Consensus(consensus)) => Some(consensus),
@@ -125,7 +125,7 @@ fn put(cf: u32, key: Bytes) -> Mutation {
     Mutation { kind: Some(mutation::Kind::Put(Put { cf, key, value: bytes("v") })) }
 }
 
-/// Everything that cannot be applied, each in its own words.
+/// Every kind of payload that cannot be applied, each with a description.
 fn malformed_payloads(region: &Region) -> Vec<(&'static str, Payload)> {
     let epoch = region.epoch;
     let with = |mutations| command(&RaftCommand { mutations, ..plain(epoch) });
@@ -298,7 +298,7 @@ fn an_entry_that_cannot_be_applied_reaches_no_log() {
         let after = cluster.status(2, 1).unwrap().last;
         assert_eq!(before, after, "{what} was taken into the log");
     }
-    // An entry that can be applied is taken, so that the above says something.
+    // A valid entry is accepted, which shows that the checks above are meaningful.
     let before = cluster.status(2, 1).unwrap().last;
     let right = RaftCommand { mutations: vec![put(0, bytes("k"))], ..plain(region.epoch) };
     let message = next_entry(&mut cluster, command(&right));
@@ -380,7 +380,8 @@ fn a_store_that_nobody_knows_is_not_heard() {
     let region = cluster.region_on(1, 1).unwrap();
     let to = *region.peer_on(StoreId(2)).unwrap();
     let term = term(&mut cluster);
-    // As a member that store 2 has not heard of, and for a region that it has not.
+    // The unknown store poses as a member that store 2 has not heard of, and as a peer of a region
+    // that store 2 does not have.
     let newer = Region { epoch: Epoch { conf_ver: 1_000, ..region.epoch }, ..region.clone() };
     let liveness_message =
         || MessageBody::Heartbeat { commit: LogIndex(0), stamp: Stamp::default() };
@@ -394,7 +395,7 @@ fn a_store_that_nobody_knows_is_not_heard() {
     cluster.run(Duration::from_millis(100));
     assert_eq!(cluster.status(2, 1).unwrap().term.0, term);
     assert!(cluster.status(2, 5_000).is_none());
-    // Nor is it where it says to be a member, whose store is known.
+    // It is also ignored when it uses the id of a member that is on a known store.
     let member = *region.peer_on(StoreId(3)).unwrap();
     let elsewhere = Peer { store: StoreId(66), ..member };
     cluster.store(2).handle.raft_message(said(
@@ -454,7 +455,8 @@ fn a_removal_that_cannot_have_been_removes_no_peer() {
         [gone, later]
     };
     let now = region.epoch.conf_ver;
-    // A membership that is none, one that is not later, and, to the leader, any.
+    // Try impossible membership versions, versions that are not newer, and a newer version sent to
+    // the leader.
     for (to, conf_ver) in [(2, u64::MAX), (2, 1 << 40), (2, now), (2, now - 1), (1, now + 1)] {
         for message in told(to, conf_ver) {
             cluster.store(to).handle.raft_message(message);
@@ -478,7 +480,7 @@ fn checksums_that_cannot_be_are_not_compared() {
     cluster.settle();
     let region = cluster.region_on(1, 1).unwrap();
     let to = *region.peer_on(StoreId(1)).unwrap();
-    // If both others had this, store 1 would take itself for corrupt.
+    // If both other replicas had this checksum, store 1 would consider itself corrupt.
     let applied = cluster.status(1, 1).unwrap().applied;
     let other = RegionChecksum { applied, crc32: 7, pairs: 7, bytes: 7 };
     type Change = fn(&mut wire::ReplicaChecksum);
@@ -520,7 +522,7 @@ fn messages_before_a_split_that_never_comes_harm_nothing() {
         let liveness_message =
             MessageBody::Heartbeat { commit: LogIndex(0), stamp: Stamp::default() };
         let message = said(&made_up, peer(id + 1, 3), peer(id + 2, 2), 9, liveness_message);
-        // Its range is taken here: kept for a split that may come.
+        // The range is occupied on this store, so the message is kept for a split that may come.
         let message = creating(message, bytes("a"), bytes("b"));
         cluster.store(2).handle.raft_message(message);
         cluster.settle();
@@ -547,7 +549,7 @@ fn the_number_of_empty_peers_is_bounded() {
         }
         cluster.settle();
     }
-    // A peer that was made responds to the one that it takes for its leader.
+    // Each peer that was created replies to its supposed leader.
     let carried = cluster.carried.take().unwrap_or_default();
     let responses = carried.iter().map(|response| response.address);
     let made: BTreeSet<u64> = responses
@@ -566,7 +568,7 @@ fn snapshot_head(cluster: &mut Cluster, change: impl Fn(&mut metapb::Region)) ->
     snapshot_of(cluster, &region, carried)
 }
 
-/// The same for a group with the members of this region.
+/// The head of a snapshot for a group with the members of `region`.
 fn snapshot_of(cluster: &mut Cluster, region: &Region, carried: RegionSnapshot) -> RaftMessage {
     let meta = esker_raft::SnapshotMeta {
         index: cluster.status(3, 1).unwrap().last.next(),
@@ -630,7 +632,7 @@ fn a_snapshot_of_what_cannot_be_the_region_is_not_installed() {
 fn a_snapshot_for_a_witness_takes_no_other_replicas_data_away() {
     let mut cluster = quiet();
     let region = cluster.region_on(1, 1).unwrap();
-    // It may say of the replica that it has become one.
+    // The snapshot may also claim that the replica has become a witness.
     let mut turned = region.clone();
     turned.epoch.conf_ver += 1;
     turned.peers.iter_mut().find(|peer| peer.store == StoreId(3)).unwrap().witness = true;
@@ -694,10 +696,11 @@ fn pairs_that_a_snapshot_cannot_hold_are_refused_before_they_are_kept() {
     is_unharmed(&mut cluster);
 }
 
-/// Numbers that no honest store has counted to.
+/// Numbers that no correct store can have reached.
 const ABSURD: [u64; 5] = [1 << 50, 1 << 62, (1 << 63) - 1, 1 << 63, u64::MAX];
 
-/// Makes of a message one that no honest store sends; nothing where that is not certain.
+/// Mutates a message into one that no correct store sends. Returns `None` if the result might still
+/// be valid.
 fn mutated(message: &RaftMessage, random: &mut ChaCha8Rng) -> Option<RaftMessage> {
     let mut message = message.clone();
     let absurd = ABSURD[(random.random::<u64>() % 5) as usize];
@@ -784,7 +787,8 @@ fn whatever_becomes_of_messages_on_their_way_the_stores_live_and_have_their_data
             let carried = cluster.carried.replace(Vec::new()).unwrap_or_default();
             for message in carried {
                 let to = message.address.to.store.0;
-                // Here every store is known, also one that only a lie named.
+                // In this test every store counts as known, even one that only a false message
+                // named.
                 if !(1..=3).contains(&to) {
                     continue;
                 }
@@ -796,7 +800,7 @@ fn whatever_becomes_of_messages_on_their_way_the_stores_live_and_have_their_data
                     }
                 }
             }
-            // The malformed ones that would be the next to be appended, too.
+            // Also send a malformed payload as the next entry of the log.
             let region = cluster.region_on(1, 1).unwrap();
             let all = malformed_payloads(&region);
             let (_, payload) = all[random.random::<u64>() as usize % all.len()].clone();

@@ -28,7 +28,7 @@ fn pair_with(stores: u64, config: StoreConfig) -> Cluster {
     cluster
 }
 
-/// The same with a witness on store 3.
+/// Region 1 has its data on stores 1 and 2, and a witness on store 3. Store 1 leads it.
 fn with_witness(stores: u64) -> Cluster {
     let mut cluster = pair(stores);
     cluster.add_witness(1, 3);
@@ -36,7 +36,7 @@ fn with_witness(stores: u64) -> Cluster {
     cluster
 }
 
-/// Until the replica on this store has all of its region's log.
+/// Runs until the replica on `store` has its region's whole log.
 #[track_caller]
 fn await_log(cluster: &mut Cluster, region: u64, store: u64) {
     cluster.run_until("the witness has the whole log", |cluster| {
@@ -46,7 +46,7 @@ fn await_log(cluster: &mut Cluster, region: u64, store: u64) {
     });
 }
 
-/// A witness has no pairs, and records no writes.
+/// Checks that a witness holds no pairs and no deduplication records.
 #[track_caller]
 fn is_bare(cluster: &Cluster, store: u64) {
     let pairs = cluster.contents(store);
@@ -60,7 +60,7 @@ fn location(cluster: &Cluster, region: u64, store: u64) -> PeerLocation {
     descriptor.peer_on(StoreId(store)).unwrap().into()
 }
 
-/// Why the leader on store 1 refuses what it is asked for.
+/// The reason for which the leader on store 1 refuses an admin command.
 #[track_caller]
 fn refusal(cluster: &mut Cluster, region: u64, asked: Admin) -> String {
     let epoch = cluster.region_on(1, region).unwrap().epoch;
@@ -70,7 +70,7 @@ fn refusal(cluster: &mut Cluster, region: u64, asked: Admin) -> String {
     response.try_recv().expect("it is served at once").expect_err("it is refused").to_string()
 }
 
-/// Gives the witness's place on one store to a new witness on another.
+/// Replaces the witness on store `from` with a new witness on store `to`.
 #[track_caller]
 fn exchange(cluster: &mut Cluster, from: u64, to: u64) {
     let gone = location(cluster, 1, from);
@@ -83,8 +83,8 @@ fn exchange(cluster: &mut Cluster, from: u64, to: u64) {
     });
 }
 
-/// Cuts store 2 off until the leader on store 1 has forgotten what store 2 lacks. Returns the first of
-/// these entries.
+/// Isolates store 2 until the leader on store 1 has truncated the entries that store 2 lacks.
+/// Returns the index of the first of them.
 fn leave_behind(cluster: &mut Cluster) -> LogIndex {
     cluster.isolate(2);
     for n in 0..200 {
@@ -144,14 +144,14 @@ fn an_entry_that_only_the_witness_has_left_reaches_the_other_replica() {
 fn a_replica_that_was_away_for_long_needs_nothing_that_the_witness_has_forgotten() {
     let mut cluster = with_witness(3);
     let lacks = leave_behind(&mut cluster);
-    // Long enough for all stores to forget what they may.
+    // Wait long enough for all stores to truncate as much as they may.
     cluster.run(Duration::from_secs(10));
     assert!(cluster.status(3, 1).unwrap().first <= lacks, "the witness has forgotten it, too");
     cluster.crash(1);
     cluster.heal();
     assert_eq!(cluster.get("a").as_deref(), Some("199"));
     cluster.put("a", "after");
-    // When everybody has it, it goes.
+    // Once all replicas have the entries, the witness truncates them.
     cluster.start(StoreId(1));
     cluster.await_agreement(&[1, 2]);
     cluster.put("a", "later");
@@ -389,7 +389,8 @@ fn a_leader_that_steps_down_keeps_the_log_of_a_missed_split_beyond_its_quota() {
 #[test]
 fn a_leader_knows_that_a_split_is_missed_although_the_witness_has_committed_it() {
     let mut cluster = with_witness(3);
-    // A peer that has not followed another since its start takes everything for missed anyway.
+    // First make store 1 follow another leader. A peer that has not done so since its start assumes
+    // anyway that every split was missed.
     cluster.transfer(1, 2);
     cluster.transfer(1, 1);
     cluster.run(Duration::from_secs(1));
@@ -422,14 +423,15 @@ fn a_leader_knows_that_a_split_is_missed_although_the_witness_has_committed_it()
     does_without_the_first(&mut cluster, left);
 }
 
-/// Store 2 is away, and has missed the split that made `left`. Much is written, and then store 1 is lost.
+/// Continues after store 2 has missed the split that created `left`: writes many entries, and then
+/// crashes store 1.
 #[track_caller]
 fn does_without_the_first(cluster: &mut Cluster, left: u64) {
     for n in 0..200 {
         cluster.put("a", &n.to_string());
         cluster.put("z", &n.to_string());
     }
-    // Long enough for the leader to forget what it may.
+    // Wait long enough for the leader to truncate as much as it may.
     cluster.run(Duration::from_secs(10));
     // Store 2 is back, and gets no snapshot of the region that is new to it.
     cluster.slow_snapshots.insert(RegionId(left));
@@ -565,8 +567,8 @@ fn a_witness_moves_and_a_replica_with_data_may_take_its_place() {
     await_log(&mut cluster, 1, 3);
     exchange(&mut cluster, 3, 4);
     cluster.run_until("the first has left", |cluster| cluster.region_on(3, 1).is_none());
-    // It got the region as of a later entry than the one at which its log began. So a region that was to be
-    // merged into this one meanwhile cannot hear here that nothing came of it.
+    // The store got the region as of a later entry than the start of its log. So the source of a
+    // merge that was aborted in between cannot learn the outcome here.
     let kv = cluster.store(3).handle.engine().clone();
     assert!(state::brought(&kv, REGION).unwrap() > Some(before));
     cluster.add_replica(1, 3);
@@ -639,7 +641,7 @@ fn a_witness_whose_log_began_anew_before_a_crash_starts_again() {
     for n in 0..50 {
         cluster.put("a", &n.to_string());
     }
-    // The group agrees to forget these entries. The leader has them until its data is durable.
+    // The group agrees to truncate these entries. The leader keeps them until its data is durable.
     cluster.run(Duration::from_secs(3));
     cluster.slow_snapshots.insert(REGION);
     cluster.add_witness(1, 3);

@@ -56,7 +56,7 @@ fn carry_out(group: &mut Group<Borrowed>) {
     }
 }
 
-/// The same as leader of term 5, with its first entry at index 6 committed.
+/// Peer 1 as the leader of term 5, with its first entry committed at index 6.
 fn leader() -> Group<Borrowed> {
     let config = Config { pre_vote: false, ..Config::default() };
     let mut group = create(config, restored()).expect("a sensible group");
@@ -192,8 +192,8 @@ fn an_impossibly_high_term_is_refused_and_the_group_survives() {
             assert_eq!(group.term(), TERM);
         }
     }
-    // A peer that false messages led as far as possible goes on counting. It brings a leader along
-    // that never got such a message, because the leader accepts its replies.
+    // A peer that false messages have moved to the highest accepted term can still increment it. A
+    // leader that never got such a message follows, because it accepts the peer's replies.
     let mut misled = follower();
     misled.step(NOW, message(append((5, 2), vec![]), furthest)).expect("it is believed");
     let later = NOW + Duration::from_secs(60);

@@ -22,7 +22,7 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::test_runner::TestRunner;
 
-/// A number near one that matters to the peer.
+/// A number near one of the peer's current values, such as its term or its commit index.
 #[derive(Clone, Copy, Debug)]
 enum Near {
     Term(i64),
@@ -81,7 +81,8 @@ fn near() -> impl Strategy<Value = Near> {
     ]
 }
 
-/// The numbers at which refusal begins, and at which counting on would overflow.
+/// Boundary values: the limits at which messages are rejected, and those at which an increment
+/// would overflow.
 const EDGES: &[u64] = &[
     MAX_TERM_JUMP - 1,
     MAX_TERM_JUMP,
@@ -377,9 +378,10 @@ impl CheckedPeer {
             Action::Crash(kept) => {
                 self.node.crash(kept);
                 self.node.restart(now);
-                // What was not durable bound nobody. After a crash, an entry is known to be
-                // committed only up to the stored commit index and the applied index. Above that, a
-                // leader's message counts again, and here it may be false.
+                // State that was not durable is not binding. After a crash, an entry is known to be
+                // committed only up to the stored commit index and the applied index. Above that
+                // the peer believes a leader's message again, and in this test the message may be
+                // false.
                 (self.term, self.commit) = Default::default();
                 let disk = self.node.disk.borrow();
                 let durable = disk.hard_state.commit.max(disk.machine.index);
@@ -535,7 +537,7 @@ fn no_forged_message_causes_a_panic_or_breaks_an_invariant() {
     }
 }
 
-/// The number of cases: some seconds of them, unless `PROPTEST_CASES` asks for more.
+/// The number of cases. The default takes a few seconds, and `PROPTEST_CASES` overrides it.
 fn cases() -> u32 {
     std::env::var("PROPTEST_CASES").ok().and_then(|cases| cases.parse().ok()).unwrap_or(10_000)
 }

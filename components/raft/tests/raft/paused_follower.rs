@@ -13,11 +13,11 @@ use esker_raft_simulator::driver::{Borrowed, Disk, GROUP, Machine};
 const NOW: Time = Time(1_000_000_000);
 const STAMP: Stamp = Stamp { round: 0, sent: NOW };
 
-/// Peer 1 of 1, 2 and 3, in the hands of a test that plays the others.
+/// Peer 1 of a group of three. The test plays the other two peers.
 struct Leader(Group<Borrowed>);
 
 impl Leader {
-    /// Everybody has its first entry, at index 6.
+    /// Creates a leader whose first entry, at index 6, is on every peer.
     fn new() -> Leader {
         let restored = Restored {
             hard_state: HardState { term: Term(4), vote: None, commit: LogIndex(5) },
@@ -53,7 +53,7 @@ impl Leader {
         self.receive(peer, MessageBody::AppendReply { outcome, stamp: STAMP });
     }
 
-    /// Carries out what the group wants. Returns to whom it sent appends, and of how many entries.
+    /// Processes all Readies. Returns the recipient and the number of entries of each append.
     fn appends(&mut self) -> Vec<(u64, usize)> {
         let mut appends = Vec::new();
         while let Some(ready) = self.0.ready() {

@@ -15,14 +15,14 @@ const START: Time = Time(1_000_000_000);
 /// More than half an election timeout.
 const STEP: Duration = Duration::from_millis(600);
 
-/// Peer 1 of 1, 2 and 3, which is a witness, in the hands of a test that plays the others.
+/// Peer 1 of a group of three, which is a witness. The test plays the other two peers.
 struct Witness {
     group: Group<Borrowed>,
     now: Time,
 }
 
 impl Witness {
-    /// It has twenty entries from a leader that is lost, and leads in term 5.
+    /// Creates a witness that has twenty entries from a failed leader, and leads in term 5.
     fn new() -> Witness {
         let witnesses = [PeerId(1)].into_iter().collect();
         let voters = Configuration::of_voters([1, 2, 3].map(PeerId));
@@ -73,7 +73,7 @@ impl Witness {
         }
     }
 
-    /// Peer 2 says this a while later.
+    /// Advances the time by one step, and delivers a message from peer 2.
     fn receive_later(&mut self, body: impl FnOnce(Stamp) -> MessageBody) {
         self.now = self.now + STEP;
         self.receive(2, 5, body(Stamp { round: 0, sent: self.now }));
