@@ -222,15 +222,6 @@ impl KvEngine {
         self.shared.db.latest_sequence_number()
     }
 
-    /// Reads many keys of one family at once, in the order given.
-    pub fn get_many<K: AsRef<[u8]>>(
-        &self,
-        cf: Cf,
-        keys: &[K],
-    ) -> Result<Vec<Option<Vec<u8>>>, EngineError> {
-        get_many(&self.shared, cf, keys, &ReadOptions::default())
-    }
-
     /// The stamp of this part of a data directory.
     pub(crate) fn stamp(&self) -> Result<Option<Stamp>, EngineError> {
         Ok(self.get(Cf::Meta, STAMP)?.and_then(|stored| Stamp::decode(&stored)))
@@ -333,25 +324,6 @@ impl KvEngine {
             "a store cannot crash while others still use its key-value engine"
         );
     }
-}
-
-pub(crate) fn get_many<K: AsRef<[u8]>>(
-    shared: &KvShared,
-    cf: Cf,
-    keys: &[K],
-    options: &ReadOptions,
-) -> Result<Vec<Option<Vec<u8>>>, EngineError> {
-    let Some(family) = shared.family(cf) else { return Ok(vec![None; keys.len()]) };
-    let keys = keys.iter().map(AsRef::as_ref);
-    shared
-        .db
-        .batched_multi_get_cf_opt(family, keys, false, options)
-        .into_iter()
-        .map(|value| match value {
-            Ok(value) => Ok(value.map(|value| value.to_vec())),
-            Err(error) => Err(shared.at.error("a read")(error)),
-        })
-        .collect()
 }
 
 /// Changes that become visible together, and are lost or kept together. A later change wins over an

@@ -12,7 +12,7 @@ use rocksdb::{DBRawIterator, ErrorKind, ReadOptions, Snapshot};
 
 use crate::error::EngineError;
 use crate::family::{Cf, VERSION_BYTES};
-use crate::kv::{KvShared, get_many};
+use crate::kv::KvShared;
 
 /// The read-ahead of a scan that does not fill the block cache.
 const READAHEAD_BYTES: usize = 2 << 20;
@@ -93,15 +93,6 @@ impl KvSnapshot {
         let value =
             engine.db.get_pinned_cf_opt(family, key, read).map_err(engine.at.error("a read"))?;
         Ok(value.map(|value| visit(&value)))
-    }
-
-    /// Reads many keys of one family at once, in the order given.
-    pub fn get_many<K: AsRef<[u8]>>(
-        &self,
-        cf: Cf,
-        keys: &[K],
-    ) -> Result<Vec<Option<Vec<u8>>>, EngineError> {
-        get_many(&self.shared.engine, cf, keys, &self.shared.read)
     }
 
     /// Iterates `[lower, upper)` of a family, or up to the family's end without an upper bound. A new

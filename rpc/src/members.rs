@@ -13,8 +13,7 @@ use crate::channel::{self, Dialer};
 use crate::proto::esker::founding_client::FoundingClient;
 use crate::proto::esker::members_client::MembersClient;
 use crate::proto::esker::{
-    ChangeMemberResponse, HandOverRequest, MemberStatusRequest, MemberStatusResponse,
-    RemoveMemberRequest,
+    HandOverRequest, MemberStatusRequest, MemberStatusResponse, RemoveMemberRequest,
 };
 
 /// How often a leader sends a keepalive on each stream of heartbeats: a message about no region.
@@ -55,12 +54,7 @@ impl MemberClient {
     /// What the member reports of itself, or one line about why there is no response.
     pub async fn status(&self, within: Duration) -> Result<MemberStatusResponse, String> {
         let mut client = self.client.clone();
-        let asked = client.member_status(MemberStatusRequest {});
-        match tokio::time::timeout(within, asked).await {
-            Ok(Ok(response)) => Ok(response.into_inner()),
-            Ok(Err(status)) => Err(format!("{}: {}", self.address, channel::describe(&status))),
-            Err(_) => Err(format!("{}: no response within {within:?}", self.address)),
-        }
+        response(&self.address, within, client.member_status(MemberStatusRequest {})).await
     }
 }
 
@@ -77,7 +71,7 @@ pub async fn transfer_leader(
     within: Duration,
 ) -> Result<String, String> {
     let mut leader = bootstrap_client(dialer, address)?;
-    refusal(address, within, leader.hand_over(HandOverRequest { name })).await
+    Ok(response(address, within, leader.hand_over(HandOverRequest { name })).await?.refusal)
 }
 
 /// Asks the leading member, at `address`, to remove the member of this name permanently.
@@ -91,7 +85,7 @@ pub async fn remove(
     within: Duration,
 ) -> Result<String, String> {
     let mut leader = bootstrap_client(dialer, address)?;
-    refusal(address, within, leader.remove(RemoveMemberRequest { name })).await
+    Ok(response(address, within, leader.remove(RemoveMemberRequest { name })).await?.refusal)
 }
 
 fn bootstrap_client(dialer: &Dialer, address: &str) -> Result<FoundingClient<Channel>, String> {
@@ -99,13 +93,13 @@ fn bootstrap_client(dialer: &Dialer, address: &str) -> Result<FoundingClient<Cha
     Ok(FoundingClient::new(channel))
 }
 
-async fn refusal(
+async fn response<T>(
     address: &str,
     within: Duration,
-    asked: impl Future<Output = Result<tonic::Response<ChangeMemberResponse>, tonic::Status>>,
-) -> Result<String, String> {
+    asked: impl Future<Output = Result<tonic::Response<T>, tonic::Status>>,
+) -> Result<T, String> {
     match tokio::time::timeout(within, asked).await {
-        Ok(Ok(response)) => Ok(response.into_inner().refusal),
+        Ok(Ok(response)) => Ok(response.into_inner()),
         Ok(Err(status)) => Err(format!("{address}: {}", channel::describe(&status))),
         Err(_) => Err(format!("{address}: no response within {within:?}")),
     }

@@ -29,7 +29,6 @@ fn reads_and_deletes_create_no_family_that_an_older_release_cannot_open() {
         engine.delete_files_in_range(cf, b"", None).expect("nothing to delete");
         engine.compact(cf, b"", None).expect("nothing to compact");
         assert_eq!(engine.get(cf, b"k").expect("a read"), None);
-        assert_eq!(engine.get_many(cf, &["a", "b"]).expect("a read"), [None, None]);
         let mut iter = engine.snapshot().iter(cf, b"", None);
         iter.seek_to_last();
         assert!(!iter.valid().expect("a scan"));

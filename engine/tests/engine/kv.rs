@@ -111,11 +111,8 @@ fn later_changes_of_a_batch_win_and_families_are_independent() {
         first.append(&second);
         assert_eq!(first.len(), 6);
         engine.write(&first).expect("a write");
-        let keys: [&[u8]; 3] = [b"c", b"a", b"b"];
-        assert_eq!(
-            engine.get_many(Cf::Default, &keys).expect("reads"),
-            [None, Some(b"new".to_vec()), None]
-        );
+        let values = [b"a", b"b", b"c"].map(|key| get(&engine, Cf::Default, key));
+        assert_eq!(values, [Some(b"new".to_vec()), None, None]);
         assert_eq!(get(&engine, Cf::Lock, b"b"), Some(b"lock".to_vec()));
     });
 }
@@ -188,11 +185,7 @@ fn a_snapshot_and_its_iterators_outlive_the_handle_and_see_no_later_write() {
         drop(engine);
         assert_eq!(snapshot.get(Cf::Default, b"a").expect("a read"), Some(b"1".to_vec()));
         assert_eq!(snapshot.get_with(Cf::Default, b"b", <[u8]>::len).expect("a read"), Some(1));
-        let keys: [&[u8]; 2] = [b"c", b"a"];
-        assert_eq!(
-            snapshot.get_many(Cf::Default, &keys).expect("reads"),
-            [None, Some(b"1".to_vec())]
-        );
+        assert_eq!(snapshot.get(Cf::Default, b"c").expect("a read"), None);
         let mut iter = snapshot.iter(Cf::Default, b"", None);
         drop(snapshot);
         let seen = std::thread::spawn(move || {
