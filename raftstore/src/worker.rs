@@ -181,7 +181,8 @@ impl Worker {
         self.tick_liveness(now);
         self.step_elections(now);
         self.admit_campaigns(now);
-        self.removal_notices.send_due(now, &mut self.out.messages);
+        let liveness = self.shared.quiescence.liveness();
+        self.removal_notices.send_due(now, liveness, &mut self.out.messages);
         self.drop_merged_logs();
         self.collect(now)?;
         self.hand_over(now)?;

@@ -175,6 +175,9 @@ pub const QUIESCENT_REPORT_INTERVAL: Duration = Duration::from_secs(300);
 /// How many times a replica that applies a removal notifies the removed replica, one election
 /// timeout apart.
 pub const REMOVAL_NOTICE_REPEATS: u8 = 3;
+/// How long a removal notice waits for a silent store. A store that is lost would otherwise fill the
+/// queue of notices for good.
+pub const MAX_REMOVAL_NOTICE_WAIT: Duration = Duration::from_secs(60);
 /// How many removal notices one worker may have pending. Further removed replicas find out by their
 /// own membership questions.
 pub const MAX_REMOVAL_NOTICES: usize = 4096;

@@ -7,7 +7,8 @@
 //!
 //! So every replica that applies a removal repeats the notice, one election timeout apart. The worker keeps the
 //! notices, because the replica may lose its leadership or leave in between. A longer outage ends the follower's
-//! quiescence: it campaigns, and the voters tell it.
+//! quiescence: it campaigns, and the voters tell it. But a follower that was paused together with its clock notices
+//! no outage of any length, so the notices for a silent store wait until it responds again.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -15,13 +16,15 @@ use std::time::Duration;
 use esker_model::{Peer as PeerMeta, Region};
 use esker_raft::Time;
 
-use crate::config::{MAX_REMOVAL_NOTICES, REMOVAL_NOTICE_REPEATS};
+use crate::config::{MAX_REMOVAL_NOTICE_WAIT, MAX_REMOVAL_NOTICES, REMOVAL_NOTICE_REPEATS};
 use crate::envelope::{Address, Content, Envelope};
+use crate::quiesce::liveness::StoreLiveness;
 
 struct RemovalNotice {
     due: Time,
     address: Address,
     repeats_left: u8,
+    expires_at: Time,
 }
 
 pub(crate) struct RemovalNotices {
@@ -44,6 +47,7 @@ impl RemovalNotices {
                 due: now + self.interval,
                 address: Address { region: after.id, from, to, epoch: after.epoch },
                 repeats_left: REMOVAL_NOTICE_REPEATS,
+                expires_at: now + MAX_REMOVAL_NOTICE_WAIT,
             });
         }
     }
@@ -53,13 +57,15 @@ impl RemovalNotices {
     }
 
     /// Appends the notices that are due to `messages`.
-    pub fn send_due(&mut self, now: Time, messages: &mut Vec<Envelope>) {
+    pub fn send_due(&mut self, now: Time, liveness: &StoreLiveness, messages: &mut Vec<Envelope>) {
         while self.deadline().is_some_and(|due| due <= now)
             && let Some(mut notice) = self.queue.pop_front()
         {
-            messages.push(Envelope { address: notice.address, content: Content::Gone });
-            notice.repeats_left -= 1;
-            if notice.repeats_left > 0 {
+            if !liveness.is_silent(now, notice.address.to.store) {
+                messages.push(Envelope { address: notice.address, content: Content::Gone });
+                notice.repeats_left -= 1;
+            }
+            if notice.repeats_left > 0 && now < notice.expires_at {
                 self.queue.push_back(RemovalNotice { due: now + self.interval, ..notice });
             }
         }

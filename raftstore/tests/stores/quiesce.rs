@@ -172,6 +172,21 @@ fn a_quiescent_follower_that_is_removed_during_a_short_outage_leaves_within_seco
 }
 
 #[test]
+fn a_quiescent_follower_that_is_removed_while_its_clock_is_paused_leaves_within_seconds() {
+    let (mut cluster, leader) = quiescent_cluster();
+    let follower = (1..=3).find(|store| *store != leader).unwrap();
+    let removed = *cluster.region_on(leader, 1).unwrap().peer_on(StoreId(follower)).unwrap();
+    cluster.isolate(follower);
+    cluster.admin(1, &Admin::ChangePeers(vec![PeerChange::Remove(removed.into())]));
+    cluster.pause_machine(follower, Duration::from_secs(10));
+    cluster.heal();
+
+    cluster.run(Duration::from_secs(5));
+    assert_eq!(cluster.region_on(follower, 1), None);
+    assert_eq!(carried(&mut cluster), 0, "the notices have ended");
+}
+
+#[test]
 fn a_store_with_a_hung_worker_loses_its_quiescent_regions() {
     let (mut cluster, leader) = quiescent_cluster();
     cluster.machines.get_mut(&StoreId(leader)).unwrap().hung_worker = Some(1);
