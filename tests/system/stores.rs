@@ -161,7 +161,7 @@ async fn replicas_are_where_rules_and_labels_say_and_what_cannot_be_is_refused()
         ),
         (
             "rule remove eu".to_owned(),
-            "the rule `eu` was not removed: there is none of this name: `esker rule list` shows those \
+            "the rule `eu` was not removed: there is no rule of this name: `esker rule list` shows those \
              that exist"
                 .to_owned(),
         ),

@@ -99,8 +99,8 @@ async fn what_placement_does_not_have_of_etcd_is_refused_with_the_reason_and_cha
         (pd.etcd.range(as_of(3)).await.err(), Code::OutOfRange, "is a future revision"),
         (pd.etcd.range(reading("", "")).await.err(), Code::InvalidArgument, "key is not provided"),
         (pd.etcd.put(writing("", "")).await.err(), Code::InvalidArgument, "key is not provided"),
-        (pd.etcd.put(long).await.err(), Code::InvalidArgument, "a key of 1025 bytes"),
-        (pd.etcd.put(large).await.err(), Code::InvalidArgument, "a value of 65537 bytes"),
+        (pd.etcd.put(long).await.err(), Code::InvalidArgument, "the key has 1025 bytes"),
+        (pd.etcd.put(large).await.err(), Code::InvalidArgument, "the value has 65537 bytes"),
         (pd.etcd.put(leased).await.err(), Code::Unimplemented, "no leases"),
         (pd.etcd.txn(TxnRequest::default()).await.err(), Code::Unimplemented, "use Range and Put"),
     ] {

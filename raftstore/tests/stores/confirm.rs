@@ -73,7 +73,7 @@ fn one_round_trip_confirms_all_waiting_reads_and_wakes_no_region() {
 }
 
 #[test]
-fn under_load_a_round_waits_briefly_for_more_reads() {
+fn under_load_a_round_waits_a_millisecond_for_more_reads() {
     let (mut cluster, _) = quiescent();
     let serves_at_once = |cluster: &mut Cluster, count: usize| {
         let mut reads: Vec<_> = (0..count).map(|_| read(cluster, "a")).collect();

@@ -402,7 +402,7 @@ mod tests {
         view.rules[0].missing.clear();
         view.chosen[0].witnesses = 1;
         view.check(silent.to_vec(), &regions.take(known).collect::<Vec<_>>(), known == 3);
-        view.text().split_once("stores are: zone\n").expect("it says something").1.to_owned()
+        view.text().split_once("location labels: zone\n").expect("it says something").1.to_owned()
     }
 
     #[test]

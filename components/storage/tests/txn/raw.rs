@@ -30,6 +30,9 @@ fn a_value_lives_its_whole_time_by_placements_time_and_not_by_the_stores_clock()
     let tell = |time_ms| c.storage(1).observe_time(time_ms, c.env.clock.now());
     // Late in a second, and two hours behind the store's wall clock.
     let began_ms = (c.env.clock.wall_s() - 7_200) * 1_000 + 500;
+    // For a while after the time has stepped back, a time to live starts from the earlier reckoning.
+    tell(began_ms - 31_000);
+    c.env.clock.skip(Duration::from_secs(31));
     tell(began_ms);
     s.ok(raw_put("k", 100));
     tell(began_ms + 60_000);
