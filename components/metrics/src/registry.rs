@@ -1,19 +1,22 @@
 //! The registry: one node's Prometheus recorder, with its handle for each series.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::mpsc::{self, RecvTimeoutError, SyncSender};
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender, SyncSender};
 use std::sync::{Arc, LazyLock, OnceLock};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusRecorder};
+use metrics_facade::HistogramFn;
+use parking_lot::Mutex;
 
 use crate::distribution::BUCKET_BOUNDS;
 use crate::series::{Handle, MAX_SERIES, Series};
-use crate::{CATALOG, Samples, Scope};
+use crate::{CATALOG, Kind, Samples, Scope};
 
-/// The recorder buffers each measurement of a distribution, in about 17 bytes, until it is drained
+/// The recorder buffers each measurement of a distribution, in about 20 bytes, until it is drained
 /// into buckets or quantiles. This interval bounds that memory when nobody scrapes.
 const DRAIN_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -27,6 +30,9 @@ pub(crate) struct NodeRecorder {
     prometheus: PrometheusRecorder,
     /// Indexed by [`Series::index`], so that a measurement needs no lookup by name.
     handles: Box<[OnceLock<Handle>]>,
+    summary_sender: Sender<(&'static Series, f64)>,
+    /// Only a drain takes this lock, never a measurement.
+    summary_receiver: Mutex<Receiver<(&'static Series, f64)>>,
 }
 
 impl NodeRecorder {
@@ -45,13 +51,56 @@ impl NodeRecorder {
 
     /// The handle of `series`. The first call registers the series, which is exported from then on.
     #[inline]
-    pub fn handle(&self, series: &Series) -> &Handle {
-        self.handles[series.index].get_or_init(|| series.register(&self.prometheus))
+    pub fn handle(&self, series: &'static Series) -> &Handle {
+        self.handles[series.index].get_or_init(|| {
+            let handle = series.register(&self.prometheus);
+            if series.family.kind != Kind::Summary {
+                return handle;
+            }
+            let queue = SummaryQueue { series, sender: self.summary_sender.clone() };
+            Handle::Histogram(metrics_facade::Histogram::from_arc(Arc::new(queue)))
+        })
+    }
+
+    /// Moves all buffered measurements into buckets and quantiles.
+    ///
+    /// The exporter drains its buffer newest first. An empty summary starts its window at the first
+    /// measurement that it sees, and leaves older ones out of its quantiles. So each summary gets its
+    /// oldest measurement alone, before the others.
+    fn drain(&self) {
+        let (queued, exporter) = (self.summary_receiver.lock(), self.prometheus.handle());
+        let mut started = BTreeMap::new();
+        for (series, value) in queued.try_iter() {
+            let is_first = !started.contains_key(&series.index);
+            let handle =
+                started.entry(series.index).or_insert_with(|| series.register(&self.prometheus));
+            if let Handle::Histogram(summary) = handle {
+                summary.record(value);
+            }
+            if is_first {
+                exporter.run_upkeep();
+            }
+        }
+        exporter.run_upkeep();
     }
 
     /// The recorded series, in Prometheus' text format.
     pub fn render(&self) -> String {
+        self.drain();
         self.prometheus.handle().render()
+    }
+}
+
+/// Queues a summary's measurements in order, for [`NodeRecorder::drain`].
+struct SummaryQueue {
+    series: &'static Series,
+    sender: Sender<(&'static Series, f64)>,
+}
+
+impl HistogramFn for SummaryQueue {
+    fn record(&self, value: f64) {
+        // The receiver belongs to the recorder that owns this handle, so sending cannot fail.
+        let _ = self.sender.send((self.series, value));
     }
 }
 
@@ -73,19 +122,23 @@ impl Registry {
             .expect("the list of buckets is not empty")
             .build_recorder();
 
-        // A task would not do: an embedding program's reads can occupy the runtime without yielding.
-        let (exporter, (stop, stopped)) = (prometheus.handle(), mpsc::sync_channel(0));
-        std::thread::Builder::new().name("esker-metrics".into()).spawn(move || {
-            while stopped.recv_timeout(DRAIN_INTERVAL) == Err(RecvTimeoutError::Timeout) {
-                exporter.run_upkeep();
-            }
-        })?;
-
+        let (summary_sender, summary_receiver) = mpsc::channel();
         let recorder = Arc::new(NodeRecorder {
             scope: Scope(NEXT_ID.fetch_add(1, Relaxed)),
             prometheus,
             handles: std::iter::repeat_with(OnceLock::new).take(MAX_SERIES).collect(),
+            summary_sender,
+            summary_receiver: Mutex::new(summary_receiver),
         });
+
+        // A task would not do: an embedding program's reads can occupy the runtime without yielding.
+        let (drained, (stop, stopped)) = (Arc::clone(&recorder), mpsc::sync_channel(0));
+        std::thread::Builder::new().name("esker-metrics".into()).spawn(move || {
+            while stopped.recv_timeout(DRAIN_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+                drained.drain();
+            }
+        })?;
+
         for family in CATALOG {
             for labels in family.initial_series() {
                 if let Some(series) = Series::find(family.name, &[family.kind], &labels) {

@@ -33,7 +33,7 @@ pub(crate) enum Handle {
 
 #[derive(Debug)]
 pub(crate) struct Series {
-    family: &'static Family,
+    pub family: &'static Family,
     key: Key,
     /// The position of its handle in every node's recorder. It is less than [`MAX_SERIES`].
     pub index: usize,
@@ -80,7 +80,7 @@ impl Series {
 
 /// Applies `change` to the series in the current node's recorder and in the global recorder.
 #[inline]
-fn update(series: Option<&Series>, change: impl Fn(&Handle)) {
+fn update(series: Option<&'static Series>, change: impl Fn(&Handle)) {
     let Some(series) = series else { return };
     // A node exports a sampled metric only from the samples of each scrape.
     if !series.family.is_sampled {
@@ -91,7 +91,7 @@ fn update(series: Option<&Series>, change: impl Fn(&Handle)) {
 }
 
 /// Makes the current node export a series before its first measurement.
-fn declare(series: Option<&Series>) {
+fn declare(series: Option<&'static Series>) {
     let Some(series) = series else { return };
     NodeRecorder::with(Scope::current(), |recorder| {
         recorder.handle(series);
