@@ -15,7 +15,7 @@ mod settings;
 mod testing;
 
 // `testing` finds these at the root of its crate.
-use esker_placement::{map, rules};
+use esker_placement::{map, operator, rules, schedule};
 use esker_placement_simulator::outcome::Sample;
 use esker_placement_simulator::{Outcome, Scenario, Size, World};
 
