@@ -42,8 +42,8 @@ impl NodeSettings {
         };
         let file = toml::de::Deserializer::parse(text).map_err(|error| {
             format!(
-                "line {}: {}; write each setting as NAME = VALUE, with text and units in straight \
-                 quotes, such as memory-mib = \"8GiB\"",
+                "line {}: {}; write each setting as NAME = VALUE, with plain spaces, and with text and \
+                 units in straight quotes, such as memory-mib = \"8GiB\"",
                 line(&error),
                 error.message()
             )
