@@ -70,7 +70,7 @@ check: prerequisites ## checks formatting, lints and the API documentation
 	$(CARGO) fmt $(SURREAL) --check
 	scripts/lint.sh
 	$(LINT) check --workspace --all-targets --all-features --keep-going
-	RUSTDOCFLAGS='-D warnings' $(LINT) doc $(LIBRARIES) --all-features --no-deps
+	RUSTDOCFLAGS='-D warnings' $(LINT) doc $(LIBRARIES) --all-features --no-deps --keep-going
 	$(LINT) check $(LIBRARIES) --no-default-features
 
 fmt: ## formats the code

@@ -1,6 +1,6 @@
 //! The gRPC service by which placement members probe each other and operators change the group.
 //!
-//! Requests flow in, and go to [`membership`] or [`unsafe_recovery`]. A change that has begun
+//! Requests flow in, and go to `membership` or `unsafe_recovery`. A change that has begun
 //! continues when its caller disconnects.
 
 use std::sync::Arc;
