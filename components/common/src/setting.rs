@@ -192,8 +192,12 @@ pub fn parse_size(text: &str) -> Option<u64> {
 
 /// Parses numbers with units up to weeks, in any case, such as `1h30m`, `1.5h` or `10 minutes`. Months
 /// and years are refused, because their length varies. A comma is refused, because `1,500s` is 1.5
-/// seconds in some countries and 1500 in others.
+/// seconds in some countries and 1500 in others. `6M` is refused, because it often means six months,
+/// and keeping data for six minutes instead would delete it.
 pub fn parse_duration(text: &str) -> Option<Duration> {
+    if text.trim_matches(|it: char| !it.is_alphabetic()) == "M" {
+        return None;
+    }
     let span: Span =
         text.trim().to_ascii_lowercase().parse().ok().filter(|_| !text.contains(','))?;
     span.to_duration(SpanRelativeTo::days_are_24_hours()).ok()?.try_into().ok()
@@ -247,7 +251,7 @@ mod tests {
                 Unit::Millis,
                 &[
                     "1us", "1.0005s", "1,5h", "1month", "1y", "1 2h", "1h30", "m", "-1s", "1MiB",
-                    "1é",
+                    "1é", "6M", "6 M",
                 ],
             ),
             (Unit::Millis, &["18446744073709551615s1000ms", "999999999999d"]),
