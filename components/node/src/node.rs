@@ -393,7 +393,8 @@ impl NodeBuilder {
     }
 
     /// Replaces the node's settings. A security setting that `settings` leaves unset keeps the value that
-    /// an earlier call gave it, such as [`certs_dir`](Self::certs_dir).
+    /// an earlier call gave it, such as [`certs_dir`](Self::certs_dir). `insecure` is always replaced, so
+    /// that a file can close a node.
     pub fn settings(self, settings: NodeSettings) -> Self {
         let earlier = self.settings;
         let descriptors = settings.max_descriptors.map(|most| most.min(descriptors::current()));
@@ -402,7 +403,6 @@ impl NodeBuilder {
             tls_mode: settings.tls_mode.unwrap_or(self.tls_mode),
             settings: NodeSettings {
                 certs_dir: settings.certs_dir.or(earlier.certs_dir),
-                insecure: settings.insecure || earlier.insecure,
                 tls_mode: settings.tls_mode.or(earlier.tls_mode),
                 role_table: settings.role_table.or(earlier.role_table),
                 audit_log: settings.audit_log.or(earlier.audit_log),

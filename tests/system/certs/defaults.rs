@@ -85,6 +85,8 @@ async fn beyond_loopback_a_node_needs_certificates_or_to_be_told_that_it_is_inse
     assert!(error.to_string().contains("no certificates"), "{error}");
     assert_eq!(super::files(root.path()), [""; 0]);
     embedded().insecure(true).start().await.expect("it is allowed").stop().await;
+    let closed = embedded().insecure(true).settings(esker::NodeSettings::default()).start().await;
+    assert!(closed.is_err(), "later settings close the node again");
 
     fs::write(&config, "insecure = true").expect("it is writable");
     for flags in [&["--insecure"][..], &["--config", &config]] {
