@@ -12,6 +12,8 @@ use esker_common::repeat::Repeated;
 use esker_model::{ClusterVersion, FeatureGate, StoreId};
 use parking_lot::Mutex;
 
+use crate::error::{Error, ErrorKind};
+
 /// How often a store reports during an upgrade.
 const REPORT_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -41,13 +43,26 @@ pub struct VersionFollower {
 impl VersionFollower {
     /// Asks for the cluster version once, so that the store serves with it from the start. Placement
     /// must know the store.
-    pub async fn start(store: StoreId, placement: PlacementClient, directory: PathBuf) -> Self {
+    ///
+    /// # Errors
+    /// When the cluster version is still 0.1.0. This release always uses the features of 0.2.0.
+    pub async fn start(
+        store: StoreId,
+        placement: PlacementClient,
+        directory: PathBuf,
+    ) -> Result<Self, Error> {
         let oldest = ClusterVersion::V0_1;
         let gate = FeatureGate::new(oldest);
         let mut follower =
             VersionFollower { store, placement, directory, sealed: oldest, version: oldest, gate };
-        follower.sync().await;
-        follower
+        if follower.sync().await == Some(oldest) {
+            return Err(Error::new(
+                ErrorKind::InvalidInput,
+                "the cluster version is still 0.1.0: run release 0.2.0 on this node until \
+                 `esker cluster-version` shows 0.2.0, or stop all nodes and upgrade them together",
+            ));
+        }
+        Ok(follower)
     }
 
     /// The gate for the store's configuration.
@@ -64,17 +79,19 @@ impl VersionFollower {
         }
     }
 
-    async fn sync(&mut self) {
+    /// Returns the cluster version, if placement has responded.
+    async fn sync(&mut self) -> Option<ClusterVersion> {
         // A failure is not logged here, because the store's heartbeats already log an unreachable
         // placement.
         let synced = self.placement.sync_cluster_version(self.store, self.sealed).await;
-        let Ok((version, floor)) = synced else { return };
+        let (version, floor) = synced.ok()?;
         if floor > self.sealed && seal(&self.directory, floor) {
             self.sealed = floor;
         }
         self.version = version;
         self.gate.advance(version.min(self.sealed));
         debug_assert!(self.gate.version() <= self.sealed, "the gate never opens beyond the seal");
+        Some(version)
     }
 }
 

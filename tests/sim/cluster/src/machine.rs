@@ -388,7 +388,9 @@ impl Machine {
                         .await
                         .map_err(|error| Refusal::of(&error))?;
                 let id = StoreId(introduced.ident.store_id);
-                let versions = VersionFollower::start(id, placement.clone(), path.clone()).await;
+                let versions = VersionFollower::start(id, placement.clone(), path.clone())
+                    .await
+                    .map_err(|error| Refusal::of(&error))?;
                 Ok(Box::new(Started { data, introduced, placement, versions }))
             };
             let _ = sender.send(starting.await);

@@ -42,7 +42,7 @@ pub(super) async fn open(
     let RegisteredStore { ident, engines, descriptor } =
         rejoin::register_or_rejoin(&mut data, &placement, &options, registration).await?;
     let (id, folder) = (StoreId(ident.store_id), data.path().to_owned());
-    let versions = VersionFollower::start(id, placement.clone(), folder).await;
+    let versions = VersionFollower::start(id, placement.clone(), folder).await?;
     let (report_sink, waiting_reports) = ReportSink::for_placement(&placement);
     let store_options = StoreOptions {
         store: id,
