@@ -63,8 +63,8 @@ impl SstBuilder {
                 let options = self.engine.options.kv_family(self.cf);
                 let file = OpenFile::create(options, &self.path)?;
                 if let Environment::Disk = self.engine.options.environment {
-                    // The writer uses RocksDB's own file system. The folder protects a file
-                    // whose mode cannot be changed.
+                    // RocksDB creates the file with default permissions. If restricting them
+                    // fails, the private folder still protects it.
                     let _ = crate::private::restrict(&self.path);
                 }
                 self.open.insert(file)

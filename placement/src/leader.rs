@@ -55,8 +55,8 @@ use crate::state::{Fact, ReplicatedState, ServiceSafePoint};
 use crate::tso::clock_guard::{ClockGuard, Reading};
 use crate::tso::oracle::{TimestampError, TimestampOracle};
 
-/// How long a request waits for a window, a lease or a new leader. It is less than the two seconds
-/// after which published clients give up an attempt.
+/// How long a request waits for ids or timestamps to be reserved, for a lease, or for a leader. It is
+/// less than the two seconds after which published clients give up an attempt.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// How often a missing lease is polled, because its return is not announced.
 const LEASE_POLL_INTERVAL: Duration = Duration::from_millis(5);

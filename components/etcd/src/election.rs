@@ -1,5 +1,5 @@
-//! The services `Lock` and `Election`: they run the [`recipe`] on the sequencer, for clients that
-//! do not implement it.
+//! etcd's `Lock` and `Election` services, for clients that have no locking algorithm of their own.
+//! They run the one in [`recipe`] on the sequencer.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

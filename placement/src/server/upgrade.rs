@@ -45,7 +45,7 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 ///
 /// This release uses the features of 0.2.0 unconditionally. After the write, nodes of 0.1.0 are refused, and
 /// those of 0.2.0 use the features too. Otherwise a later leader of 0.2.0 would serve etcd's API from
-/// placement's own pairs, and miss the writes that were made meanwhile.
+/// the old copy of etcd's keys in placement, and miss the writes that were made meanwhile.
 pub(crate) fn initial_raise(stored: Versions) -> Option<Fact> {
     let current = ClusterVersion::V0_2;
     let raised = Versions { current, floor: stored.floor.max(current) };

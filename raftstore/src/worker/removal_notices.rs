@@ -8,7 +8,8 @@
 //! So every replica that applies a removal repeats the notice, one election timeout apart. The worker keeps the
 //! notices, because the replica may lose its leadership or leave in between. A longer outage ends the follower's
 //! quiescence: it campaigns, and the voters tell it. But a follower that was paused together with its clock notices
-//! no outage of any length, so the notices for a silent store wait until it responds again.
+//! no outage of any length, so the notices for a silent store wait until it responds again, for
+//! [`MAX_REMOVAL_NOTICE_WAIT`] at most.
 
 use std::collections::VecDeque;
 use std::time::Duration;

@@ -41,7 +41,7 @@ struct RevocationView {
 /// What a command revokes.
 struct Target<'a> {
     serials: Vec<BigUint>,
-    /// The revoked name, with its latest generation that has certificates.
+    /// The name being revoked, and its newest generation for which certificates were issued.
     holder: Option<Holder>,
     signers: Vec<&'a Signer>,
 }

@@ -89,7 +89,7 @@ impl Hello {
         socket.read_exact(&mut head).await.map_err(|error| match error.kind() {
             // TLS has refused this node's certificate.
             io::ErrorKind::InvalidData => failed(error),
-            _ => NOT_ACCEPTED.to_owned(),
+            _ => format!("{error}, so {NOT_ACCEPTED}"),
         })?;
         match head.strip_prefix(&MAGIC) {
             Some(&[ACCEPTED, 0]) => Ok(()),
