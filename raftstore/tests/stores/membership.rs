@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use esker_model::{Peer, PeerChange, PeerId, PeerLocation, RegionId, Role, StoreId};
 use esker_raft::{CommitPoint, GroupId, LogIndex, Message, MessageBody};
-use esker_raftstore::config::REMOVAL_NOTICE_REPEATS;
+use esker_raftstore::config::MAX_REMOVAL_NOTICE_WAIT;
 use esker_raftstore::envelope::{Address, Consensus, Content};
 use esker_raftstore::state::{raft_state, region_state};
 use esker_raftstore::{Admin, StoreConfig};
@@ -20,7 +20,7 @@ fn remove(cluster: &mut Cluster, region: u64, store: u64) {
 
 /// Lets the notices of a removal be lost, so that the removed replica has to find out by itself.
 fn outlast_removal_notices(cluster: &mut Cluster) {
-    cluster.run(cluster.config.election_timeout * (u32::from(REMOVAL_NOTICE_REPEATS) + 1));
+    cluster.run(MAX_REMOVAL_NOTICE_WAIT + cluster.config.election_timeout);
 }
 
 #[test]

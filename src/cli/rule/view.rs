@@ -421,7 +421,7 @@ mod tests {
     fn a_check_reports_unwanted_witnesses_and_disconnected_stores() {
         let output = checked(view(), &[4, 7], 0, 3);
         let lines: Vec<_> = output.lines().collect();
-        assert!(lines[0].contains("a copy less: 1, such as region 1;"), "{output}");
+        assert!(lines[0].contains("one copy fewer: 1, such as region 1;"), "{output}");
         assert!(lines[1].starts_with("stores 4, 7 do not respond") && lines.len() == 2, "{output}");
     }
 
