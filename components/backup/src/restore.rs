@@ -13,6 +13,7 @@ mod piece;
 mod split;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use choose::Target;
 use esker_client::bulk::{BulkClient, UnfinishedRestore};
@@ -33,6 +34,10 @@ use crate::{
 /// Pieces are written concurrently only as far as they can go to different stores. A store that gets
 /// one piece after another has nothing to compact.
 const STORES_PER_WRITER: usize = 3;
+
+/// How long a restore waits for the first region of a new cluster, and how often it asks.
+const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(10);
+const BOOTSTRAP_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// What [`restore`] restores, and how. The default is all of the newest backup, without a rate limit.
 #[derive(Clone, Debug, Default)]
@@ -75,6 +80,17 @@ pub struct Restored {
     pub notes: Vec<String>,
 }
 
+/// A restore usually follows the start of a new cluster, whose placement responds before any store does.
+/// If the wait ends in vain, the next request reports why.
+async fn await_first_region(client: &TxnClient) {
+    let waiting = async {
+        while matches!(client.placement().is_bootstrapped().await, Ok(false)) {
+            tokio::time::sleep(BOOTSTRAP_POLL_INTERVAL).await;
+        }
+    };
+    let _ = tokio::time::timeout(BOOTSTRAP_TIMEOUT, waiting).await;
+}
+
 fn session(client: &TxnClient, options: &RestoreOptions) -> Session {
     let (rate, progress) = (options.rate.clone(), options.progress.clone());
     Session { client: BulkClient::new(client.clone()).for_restore(), rate, progress }
@@ -96,6 +112,7 @@ pub async fn restore(
 ) -> Result<Restored> {
     let session = session(client, options);
     session.progress.begin("checking", None);
+    await_first_region(client).await;
     let (target, mut notes) = Box::pin(choose::choose(&session, location, options)).await?;
     let target = Arc::new(target);
     notes.extend(etcd::omission(&target));
