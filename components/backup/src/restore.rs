@@ -82,7 +82,7 @@ pub struct Restored {
 
 /// A restore usually follows the start of a new cluster, whose placement responds before any store does.
 /// If the wait ends in vain, the next request reports why.
-async fn await_first_region(client: &TxnClient) {
+async fn await_first_region(client: &BulkClient) {
     let waiting = async {
         while matches!(client.placement().is_bootstrapped().await, Ok(false)) {
             tokio::time::sleep(BOOTSTRAP_POLL_INTERVAL).await;
@@ -112,7 +112,7 @@ pub async fn restore(
 ) -> Result<Restored> {
     let session = session(client, options);
     session.progress.begin("checking", None);
-    await_first_region(client).await;
+    await_first_region(&session.client).await;
     let (target, mut notes) = Box::pin(choose::choose(&session, location, options)).await?;
     let target = Arc::new(target);
     notes.extend(etcd::omission(&target));
