@@ -16,7 +16,7 @@ RUN --mount=type=cache,target=/root/.cache/esker \
     --mount=type=cache,target=/src/target,sharing=locked \
     make install PREFIX=/out \
     && install -D -m 644 -t /out/share/doc/esker LICENSE \
-    && python3 packaging/licenses.py >/out/share/doc/esker/THIRD-PARTY-LICENSES
+    && packaging/licenses.sh >/out/share/doc/esker/THIRD-PARTY-LICENSES
 
 FROM debian:trixie-slim
 RUN groupadd --gid 10001 esker \

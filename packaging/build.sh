@@ -3,9 +3,10 @@
 #
 #   packaging/build.sh BINARY OUTPUT_DIR
 #
-# Needs Python 3, binutils and, for the Debian package, dpkg-dev. The Debian package's maintainer
-# is DEBFULLNAME and DEBEMAIL, or the author of the last commit. Timestamps are SOURCE_DATE_EPOCH,
-# or the time of the last commit, so that the same binary gives the same packages.
+# Needs Python, binutils and, for the Debian package, dpkg-dev. It installs cargo-about, cargo-deb,
+# wheel and auditwheel outside the clone. The Debian package's maintainer is DEBFULLNAME and DEBEMAIL,
+# or the author of the last commit. Timestamps are SOURCE_DATE_EPOCH, or the time of the last commit,
+# so that the same binary gives the same packages.
 set -euo pipefail
 umask 022
 
@@ -17,7 +18,7 @@ fail() {
 (($# == 2)) || fail "usage: packaging/build.sh BINARY OUTPUT_DIR"
 [[ $(uname -s) == Linux ]] || fail "packages are built on Linux only; use 'make install'"
 [[ -f $1 && -x $1 ]] || fail "$1 is not an executable; 'make package' builds one"
-for tool in python3 readelf strip; do
+for tool in python3 strip; do
     command -v "$tool" >/dev/null || fail "$tool is missing; install Python 3 and binutils"
 done
 binary=$(realpath "$1")
@@ -36,7 +37,7 @@ SOURCE_DATE_EPOCH=${SOURCE_DATE_EPOCH:-$(last_commit %ct || date +%s)}
 export SOURCE_DATE_EPOCH
 
 work=$(mktemp -d)
-trap 'rm -rf "$work"' EXIT
+trap 'rm -rf "$work" packaging/stage' EXIT
 mkdir "$work/packages"
 # The files that all packages share, laid out as under /usr/local.
 prefix=$work/esker-$version-linux-$(uname -m)
@@ -52,7 +53,7 @@ stage() {
     install -D -m 644 -t "$share/doc/esker" README.md CHANGELOG.md SECURITY.md LICENSE
     install -D -m 644 -t "$share/esker/monitoring" packaging/monitoring/*
     cp -R --no-preserve=mode docs "$share/doc/esker"
-    python3 packaging/licenses.py >"$share/doc/esker/THIRD-PARTY-LICENSES"
+    packaging/licenses.sh >"$share/doc/esker/THIRD-PARTY-LICENSES"
 }
 
 build_tarball() {
@@ -60,44 +61,46 @@ build_tarball() {
         -C "$work" -c "${prefix##*/}" | gzip -n >"$work/packages/${prefix##*/}.tar.gz"
 }
 
+# The wheel has no Python code: pip copies the binary into the environment's `bin`, and the rest into
+# its `share`.
+build_wheel() {
+    local tools=${XDG_CACHE_HOME:-$HOME/.cache}/esker/wheel-tools root=$work/wheel/esker-$version
+    python3 -m venv "$tools"
+    "$tools/bin/pip" install --quiet --disable-pip-version-check \
+        wheel==0.48.0 auditwheel==6.8.2 patchelf==0.19.3.0
+
+    install -D -t "$root.data/scripts" "$prefix/bin/esker"
+    mkdir "$root.data/data"
+    cp -R "$prefix/share" "$root.data/data"
+    rm -r "$root.data/data/share/doc"
+    install -D -m 644 -t "$root.dist-info/licenses" "$prefix"/share/doc/esker/{LICENSE,THIRD-PARTY-LICENSES}
+    sed "s/VERSION/$version/" packaging/wheel/METADATA | cat - README.md >"$root.dist-info/METADATA"
+    sed "s/MACHINE/$(uname -m)/" packaging/wheel/WHEEL >"$root.dist-info/WHEEL"
+    "$tools/bin/wheel" pack "$work/wheel" --dest-dir "$work" >/dev/null
+    # This gives the wheel the oldest manylinux tag that the binary satisfies.
+    PATH=$tools/bin:$PATH auditwheel repair --wheel-dir "$work/packages" "$work"/esker-*.whl
+}
+
+# Cargo.toml describes the package, and names its files below packaging/stage.
 build_deb() {
-    local root=$work/debian/esker name email libraries
-    local share=$root/usr/share
+    local share=packaging/stage/share name email deb
     if ! name=${DEBFULLNAME:-$(last_commit %an)} || ! email=${DEBEMAIL:-$(last_commit %ae)}; then
         fail "outside a git clone, set DEBFULLNAME and DEBEMAIL for the Debian package"
     fi
-
-    mkdir -p "$root/DEBIAN"
-    cp -R "$prefix" "$root/usr"
-    install -D -m 644 packaging/esker.toml "$root/etc/esker/esker.toml"
-    install -D -m 644 packaging/debian/esker.default "$root/etc/default/esker"
-    install -D -m 644 packaging/debian/esker.service "$root/lib/systemd/system/esker.service"
-    install -m 755 -t "$root/DEBIAN" packaging/debian/{postinst,prerm,postrm}
-
-    # Follow Debian's conventions for file names and compression.
+    deb=$(scripts/cargo-tool.sh cargo-deb 3.8.0)
+    cp -RT "$prefix" packaging/stage
+    # Follow Debian's conventions for file names.
     mv "$share/zsh/site-functions" "$share/zsh/vendor-completions"
     rm "$share/doc/esker/LICENSE"
-    install -m 644 packaging/debian/copyright "$share/doc/esker"
     printf 'esker (%s) unstable; urgency=medium\n\n  * See CHANGELOG.md.\n\n -- %s <%s>  %s\n' \
-        "$version" "$name" "$email" "$(date -uR -d "@$SOURCE_DATE_EPOCH")" >"$share/doc/esker/changelog"
-    gzip -9n "$share"/man/man1/* "$share"/doc/esker/{changelog,THIRD-PARTY-LICENSES}
-
-    # dpkg-shlibdeps runs only beside a debian/control, which may be empty.
-    touch "$work/debian/control"
-    # The system's libgcc must be found first, because that of another GCC belongs to no package.
-    libraries=$(cd "$work" &&
-        dpkg-shlibdeps "-l/lib/$(dpkg-architecture -qDEB_HOST_MULTIARCH)" -O "$root/usr/bin/esker")
-    printf '%s\n' /etc/default/esker /etc/esker/esker.toml >"$root/DEBIAN/conffiles"
-    (cd "$root" && find lib usr -type f -print0 | LC_ALL=C sort -z | xargs -0 md5sum >DEBIAN/md5sums)
-    VERSION=$version ARCHITECTURE=$(dpkg --print-architecture) MAINTAINER="$name <$email>" \
-        INSTALLED_SIZE=$(du -sk --apparent-size "$root" | cut -f 1) LIBRARIES=${libraries#*=} \
-        perl -pe 's/\$\{(\w+)\}/$ENV{$1}/g' packaging/debian/control >"$root/DEBIAN/control"
-    dpkg-deb --root-owner-group -Zxz --build "$root" "$work/packages" >/dev/null
+        "$version" "$name" "$email" "$(date -uR -d "@$SOURCE_DATE_EPOCH")" >packaging/stage/changelog
+    "$deb" --no-build --no-strip --deb-version "$version" --maintainer "$name <$email>" \
+        --output "$work/packages/" >/dev/null
 }
 
 stage
 build_tarball
-python3 packaging/build_wheel.py "$prefix" "$version" "$work/packages"
+build_wheel
 if command -v dpkg-shlibdeps >/dev/null; then
     build_deb
 else

@@ -14,8 +14,8 @@ exempt=(
     .ci/run scripts/prerequisites.sh tests/external/apps/{juicefs,surreal}.py
     tests/external/clients/python.py
 )
-# These run in the Python of scripts/python-client.sh, or of the oldest system that packages are for.
-python_3_11='{benches/watch,packaging/*,tests/external/{launcher,backup/{commands,speed},clients/python_model}}.py'
+# These run in the Python of scripts/python-client.sh.
+python_3_11='{benches/watch,tests/external/{launcher,backup/{commands,speed},clients/python_model}}.py'
 files() {
     git ls-files --cached --others --exclude-standard -- "$@" "${exempt[@]/#/:!}"
 }
