@@ -23,9 +23,9 @@ const SCHEMAS: &[&str] = &[
     "proto/upgradepb.proto",
 ];
 
-/// Response fields that are large and rarely set, such as key errors with their locks. They are boxed,
-/// because otherwise every reply of every procedure would take their size.
-const RARE: [&str; 22] = [
+/// Fields that are large and rarely set, such as key errors with their locks. They are boxed,
+/// because otherwise every message of every procedure would take their size.
+const RARE: &[&str] = &[
     "exec_details",
     "exec_details_v2",
     "region_error",
@@ -40,6 +40,7 @@ const RARE: [&str; 22] = [
     ".kvrpcpb.GetResponse.error",
     ".kvrpcpb.KeyError.locked",
     ".kvrpcpb.KvPair.error",
+    ".kvrpcpb.PrewriteRequest.reads",
     ".kvrpcpb.PrimaryMismatch.lock_info",
     ".kvrpcpb.ReadIndexResponse.locked",
     ".kvrpcpb.ResolveLockResponse.error",

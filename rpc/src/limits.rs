@@ -10,3 +10,9 @@ pub const STREAM_WINDOW_BYTES: u32 = 256 << 10;
 
 /// How many unread bytes of all streams of a connection together may be in flight.
 pub const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
+
+/// The most keys and ranges, together, in the read set of one request.
+pub const MAX_READ_SET_ENTRIES: usize = 16_384;
+
+/// How far ahead of placement's time a required commit timestamp may be, in milliseconds.
+pub const MAX_COMMIT_LEAD_MS: u64 = 1_000;

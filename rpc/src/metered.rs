@@ -175,7 +175,7 @@ pub fn totals(scope: Scope) -> RequestTotals {
     for method in METHODS.iter() {
         let latencies = match method.name {
             "Get" | "BatchGet" | "Scan" | "RawGet" | "RawBatchGet" | "RawScan" | "RawBatchScan"
-            | "RawGetKeyTtl" | "RawChecksum" => &mut totals.reads,
+            | "RawGetKeyTtl" | "RawChecksum" | "Validate" => &mut totals.reads,
             "Prewrite"
             | "Commit"
             | "BatchRollback"

@@ -49,6 +49,7 @@ macro_rules! with_procedures {
                 Get(GetRequest) -> GetResponse = kv_get,
                 Scan(ScanRequest) -> ScanResponse = kv_scan,
                 Prewrite(PrewriteRequest) -> PrewriteResponse = kv_prewrite,
+                Validate(ValidateRequest) -> ValidateResponse = kv_validate,
                 Commit(CommitRequest) -> CommitResponse = kv_commit,
                 Cleanup(CleanupRequest) -> CleanupResponse = kv_cleanup,
                 BatchGet(BatchGetRequest) -> BatchGetResponse = kv_batch_get,

@@ -48,4 +48,4 @@ pub use replicas::{NewReplica, ReplicaChanges, ReplicaCounts, ReplicaKind};
 pub use report::{DownPeer, QUIESCENT_REPORT_TTL_MS, RegionReport, Traffic};
 pub use scheduling::{Action, PeerChange, PeerLocation, SchedulingCommand};
 pub use timestamp::Timestamp;
-pub use version::{ClusterVersion, Feature, FeatureGate};
+pub use version::{ClusterVersion, Feature, FeatureGate, FeatureUnavailable};

@@ -63,15 +63,30 @@ pub enum Feature {
     /// Stores keep each caller to its own keys. An older node does not say on whose behalf it sends a request, so
     /// its garbage collection and its etcd sequencer would be refused.
     KeyOwnership,
+    /// Stores validate a transaction's reads, and commit at an exact timestamp. An older store would ignore both.
+    ReadValidation,
+    /// Keys that contain their commit timestamp. An older store might commit them at another one.
+    Versionstamps,
+    /// The operands `add`, `min` and `max`, whose shared locks an older store cannot read.
+    Operands,
+    /// Range locks and range tombstones, which an older store would ignore.
+    RangeMutations,
+    /// Versions that expire, which an older store would serve for ever.
+    RowExpiry,
 }
 
 impl Feature {
     /// The cluster version from which the feature may be used.
     pub const fn since(self) -> ClusterVersion {
         match self {
-            Feature::QuorumReads | Feature::EtcdRestore | Feature::KeyOwnership => {
-                ClusterVersion::V0_3
-            }
+            Feature::QuorumReads
+            | Feature::EtcdRestore
+            | Feature::KeyOwnership
+            | Feature::ReadValidation
+            | Feature::Versionstamps
+            | Feature::Operands
+            | Feature::RangeMutations
+            | Feature::RowExpiry => ClusterVersion::V0_3,
         }
     }
 }
@@ -82,6 +97,11 @@ impl fmt::Display for Feature {
             Feature::EtcdRestore => "a restore of etcd's keys",
             Feature::QuorumReads => "confirming a read with a quorum",
             Feature::KeyOwnership => "the fence of a restore",
+            Feature::ReadValidation => "the validation of reads by a store",
+            Feature::Versionstamps => "a versionstamped key",
+            Feature::Operands => "`add`, `min` or `max`",
+            Feature::RangeMutations => "deleting or locking a range in a transaction",
+            Feature::RowExpiry => "the expiry of a transactional key",
         })
     }
 }

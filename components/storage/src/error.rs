@@ -18,7 +18,7 @@
 //! as the transaction's outcome, but an earlier attempt of the request may have committed it.
 
 use esker_engine::EngineError;
-use esker_model::RegionId;
+use esker_model::{FeatureUnavailable, RegionId};
 use esker_raftstore::{RequestError, SizeScanError, StoreError};
 use esker_rpc::admission::responses::QuotaExhausted;
 use esker_rpc::convert::Malformed;
@@ -71,6 +71,12 @@ impl From<RequestError> for StorageError {
 impl From<QuotaExhausted> for StorageError {
     fn from(QuotaExhausted: QuotaExhausted) -> Self {
         StorageError::QuotaExceeded
+    }
+}
+
+impl From<FeatureUnavailable> for StorageError {
+    fn from(error: FeatureUnavailable) -> Self {
+        StorageError::Refused(error.to_string())
     }
 }
 
@@ -276,6 +282,7 @@ refusable! {
         CheckTxnStatusResponse => |response, error| response.error = Some(error),
         TxnHeartBeatResponse => |response, error| response.error = Some(error),
         PrewriteResponse => |response, error| response.errors.push(*error),
+        ValidateResponse => |response, error| response.errors.push(*error),
         PessimisticLockResponse => |response, error| response.errors.push(*error),
         PessimisticRollbackResponse => |response, error| response.errors.push(*error),
         // Some clients look only at the pairs, and would mistake an empty list for an empty range

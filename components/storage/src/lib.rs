@@ -316,7 +316,7 @@ impl Storage {
             Request::SetOwnership(request) => {
                 reply!(SetOwnership, ownership::set_ownership(&self, request))
             }
-            Request::GetHealthFeedback(_) => return None,
+            Request::GetHealthFeedback(_) | Request::Validate(_) => return None,
         })
     }
 }

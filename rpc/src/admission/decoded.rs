@@ -71,8 +71,10 @@ pub(crate) fn too_many_keys(request: &Request) -> Option<errorpb::Error> {
     let (context, keys) = match request {
         Request::RawBatchPut(it) => (&it.context, it.pairs.len()),
         Request::RawBatchDelete(it) => (&it.context, it.keys.len()),
-        Request::Prewrite(it) => (&it.context, it.mutations.len().max(it.secondaries.len())),
-        Request::PessimisticLock(it) => (&it.context, it.mutations.len()),
+        Request::Prewrite(it) => {
+            (&it.context, (it.mutations.len() + it.ranges.len()).max(it.secondaries.len()))
+        }
+        Request::PessimisticLock(it) => (&it.context, it.mutations.len() + it.ranges.len()),
         Request::CheckSecondaryLocks(it) => (&it.context, it.keys.len()),
         _ => return None,
     };

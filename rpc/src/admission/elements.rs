@@ -463,7 +463,7 @@ mod tests {
             count in 1..2000usize, chunk in 1..5000usize,
         ) {
             let value = Bytes::from(vec![0x0A; 200_000 / count]);
-            let mutation = Mutation { op: 1, key: "k".into(), value, assertion: 0 };
+            let mutation = Mutation { op: 1, key: "k".into(), value, ..Mutation::default() };
             let request = PrewriteRequest {
                 context: Some(Context { region_id: u64::MAX, ..Context::default() }),
                 mutations: vec![mutation; count],

@@ -10,7 +10,9 @@ use super::access::{Access, Denied};
 use super::scope::KeyKind;
 use super::table::Need;
 use crate::boundaries;
-use crate::proto::kvrpcpb::{ApiVersion, Context, KeyRange, Mutation, Requester};
+use crate::proto::kvrpcpb::{
+    ApiVersion, Context, KeyRange, Mutation, RangeMutation, ReadSet, Requester,
+};
 use crate::service::{Caller, Request, ResponseFuture, StoreService};
 
 /// Has `store` serve a request with the rights of its caller.
@@ -38,6 +40,7 @@ fn need(request: &Request) -> Need {
         Request::Get(_)
         | Request::BatchGet(_)
         | Request::Scan(_)
+        | Request::Validate(_)
         | Request::ScanLock(_)
         | Request::ReadIndex(_)
         | Request::MvccGetByKey(_)
@@ -136,7 +139,14 @@ fn check_keys(request: &Request, access: &Access) -> Result<(), Denied> {
             access.check_range(kind, lower, upper)
         })
     };
+    let mutated_ranges = |all: &[RangeMutation]| {
+        all.iter().try_for_each(|it| access.check_range(txn, &it.start_key, &it.end_key))
+    };
+    let read = |reads: Option<&ReadSet>| {
+        reads.map_or(Ok(()), |it| all(txn, &it.keys).and_then(|()| ranges(txn, &it.ranges, false)))
+    };
     match request {
+        Request::Validate(it) => read(it.reads.as_ref()),
         Request::Get(it) => one(txn, &it.key),
         Request::BatchGet(it) => all(txn, &it.keys),
         Request::MvccGetByKey(it) => one(txn, &it.key),
@@ -145,11 +155,14 @@ fn check_keys(request: &Request, access: &Access) -> Result<(), Denied> {
         // with its own rights.
         Request::Prewrite(it) => {
             mutated(&it.mutations)?;
+            mutated_ranges(&it.ranges)?;
+            read(it.reads.as_deref())?;
             one(txn, &it.primary_lock)?;
             all(txn, &it.secondaries)
         }
         Request::PessimisticLock(it) => {
             mutated(&it.mutations)?;
+            mutated_ranges(&it.ranges)?;
             one(txn, &it.primary_lock)
         }
         Request::Commit(it) if it.primary_key.is_empty() => all(txn, &it.keys),

@@ -450,6 +450,9 @@ where
 /// Whether a command reads so much that it needs a task of its own. All other commands of a stream
 /// are polled on one task, and a long read would hold them up.
 fn may_take_long(request: &Request) -> bool {
+    let is_long = |reads: &crate::proto::kvrpcpb::ReadSet| {
+        reads.keys.len() > MAX_INLINE_KEYS || !reads.ranges.is_empty()
+    };
     match request {
         Request::RawGet(_)
         | Request::RawPut(_)
@@ -457,8 +460,9 @@ fn may_take_long(request: &Request) -> bool {
         | Request::RawBatchPut(_)
         | Request::RawBatchDelete(_)
         | Request::Get(_)
-        | Request::Prewrite(_)
         | Request::Commit(_) => false,
+        Request::Prewrite(prewrite) => prewrite.reads.as_deref().is_some_and(is_long),
+        Request::Validate(validate) => validate.reads.as_ref().is_some_and(is_long),
         Request::BatchGet(get) => get.keys.len() > MAX_INLINE_KEYS,
         Request::ResolveLock(resolve) => resolve.keys.is_empty(),
         _ => true,

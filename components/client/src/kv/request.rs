@@ -170,6 +170,7 @@ transactional!(MvccGetByKeyRequest -> MvccGetByKeyResponse, "history", Read, |r|
 transactional!(PessimisticLockRequest -> PessimisticLockResponse, "lock", Step);
 transactional!(PessimisticRollbackRequest -> PessimisticRollbackResponse, "unlock", Step);
 transactional!(PrewriteRequest -> PrewriteResponse, "prewrite", Step);
+transactional!(ValidateRequest -> ValidateResponse, "validation", Read);
 transactional!(CommitRequest -> CommitResponse, "commit", Step);
 transactional!(BatchRollbackRequest -> BatchRollbackResponse, "rollback", Step);
 transactional!(TxnHeartBeatRequest -> TxnHeartBeatResponse, "heartbeat", Step);

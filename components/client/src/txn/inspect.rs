@@ -34,7 +34,7 @@ pub enum Change {
 impl From<Op> for Change {
     fn from(op: Op) -> Self {
         match op {
-            Op::Put | Op::Insert => Change::Put,
+            Op::Put | Op::Insert | Op::Add | Op::Min | Op::Max => Change::Put,
             Op::Del => Change::Delete,
             Op::Lock | Op::SharedLock | Op::CheckNotExists => Change::Lock,
             Op::PessimisticLock | Op::SharedPessimisticLock => Change::Pessimistic,

@@ -153,7 +153,17 @@ fn visit<'a>(
     let scanned = |from: &'a Bytes, to: &'a Bytes, is_reverse: bool| {
         if is_reverse { Scanned(to, from) } else { Scanned(from, to) }
     };
+    let mutated_ranges = |all: &'a [kvrpcpb::RangeMutation]| {
+        all.iter().map(|range| Whole(&range.start_key, &range.end_key))
+    };
+    let read_set = |reads: &'a kvrpcpb::ReadSet| {
+        keys(&reads.keys).chain(reads.ranges.iter().map(|of| Scanned(&of.start_key, &of.end_key)))
+    };
     Ok(match request {
+        Request::Validate(it) => {
+            let read_ts = it.reads.as_ref().map_or(0, |reads| reads.read_ts);
+            named!(txn, read_at(read_ts), it.reads.iter().flat_map(read_set))
+        }
         Request::Get(it) => named!(txn, read_at(it.version), [Key(&it.key)]),
         Request::BatchGet(it) => named!(txn, read_at(it.version), keys(&it.keys)),
         Request::Scan(it) => {
@@ -167,10 +177,16 @@ fn visit<'a>(
         // keys with its own rights.
         Request::Prewrite(it) => {
             let others = [Key(&it.primary_lock)].into_iter().chain(keys(&it.secondaries));
-            named!(txn, Write, mutated(&it.mutations).chain(others))
+            let written = mutated(&it.mutations).chain(mutated_ranges(&it.ranges));
+            let effect = named!(txn, Write, written.chain(others));
+            if let Some(reads) = it.reads.as_deref() {
+                named!(txn, read_at(reads.read_ts), read_set(reads));
+            }
+            effect
         }
         Request::PessimisticLock(it) => {
-            named!(txn, Write, mutated(&it.mutations).chain([Key(&it.primary_lock)]))
+            let locked = mutated(&it.mutations).chain(mutated_ranges(&it.ranges));
+            named!(txn, Write, locked.chain([Key(&it.primary_lock)]))
         }
         Request::Ingest(it) => named!(txn, Write, it.entries.iter().map(|entry| Key(&entry.key))),
         Request::DeleteRange(it) => named!(txn, Write, [Deleted(&it.start_key, &it.end_key)]),
