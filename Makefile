@@ -12,7 +12,8 @@ DESTDIR ?=
 
 TARGET_DIR = $(shell scripts/cargo-target-dir.sh)
 
-# A workspace of its own: see its Cargo.toml.
+# Workspaces of their own: see their Cargo.toml.
+SQL = --manifest-path examples/sql/Cargo.toml
 SURREAL = --manifest-path tests/external/apps/surreal/Cargo.toml
 
 # Cargo compiles a dependency once for each set of its features, and the tests' own dependencies add
@@ -29,7 +30,7 @@ MUTANTS = esker-simulator/mutants,esker-raft-simulator/mutants
 .DEFAULT_GOAL := help
 .PHONY: help prerequisites build build-measure build-release playground install package package-pgo check fmt \
     test test-long test-clients test-etcd test-apps test-backup test-monitoring test-console \
-    test-connections test-mutants sim-raft sim-cluster sim-placement bench bench-micro
+    test-sql test-connections test-mutants sim-raft sim-cluster sim-placement bench bench-micro
 
 help: ## shows this list
 	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/make \1\t\2/p' Makefile | expand -t 24
@@ -67,6 +68,7 @@ package-pgo: prerequisites ## builds the same packages with profile-guided optim
 check: prerequisites ## checks formatting, lints and the API documentation
 	@scripts/prerequisites.sh lint
 	$(CARGO) fmt --all --check
+	$(CARGO) fmt $(SQL) --check
 	$(CARGO) fmt $(SURREAL) --check
 	scripts/lint.sh
 	$(LINT) check --workspace --all-targets --all-features --keep-going
@@ -76,6 +78,7 @@ check: prerequisites ## checks formatting, lints and the API documentation
 fmt: ## formats the code
 	@scripts/prerequisites.sh lint
 	$(CARGO) fmt --all
+	$(CARGO) fmt $(SQL)
 	$(CARGO) fmt $(SURREAL)
 
 test: prerequisites ## builds everything and runs the tests; ARGS=NAME for some
@@ -103,6 +106,9 @@ test-monitoring: build ## checks the metrics, alerts and board with Prometheus; 
 
 test-console: build ## drives the console in headless Chromium; ARGS=--screenshots=/DIR
 	tests/external/run console $(ARGS)
+
+test-sql: prerequisites ## lints and tests the SQL database of examples/sql
+	$(LINT) test $(SQL) --locked
 
 test-connections: prerequisites ## holds 21,000 idle connections on one node under load
 	ESKER_TEST_SCALE=$$(( ($${NEIGHBOURS:-20000} + 2999) / 3000 )) \

@@ -31,6 +31,8 @@ jobs:
       - uses: ./.github/actions/setup
       - run: make build
       - run: tests/external/run clients etcd apps backup console
+      - if: ${{ !cancelled() }}
+        run: make test-sql
       # It fills a tmpfs, which only root may mount.
       - if: ${{ !cancelled() }}
         run: sudo env PATH="$PATH" CI=true ESKER=target/debug/esker unshare --mount tests/external/run monitoring
