@@ -11,6 +11,7 @@ const SCHEMAS: &[&str] = &[
     "proto/esker.proto",
     "proto/etcdserverpb.proto",
     "proto/feedpb.proto",
+    "proto/functionpb.proto",
     "proto/health.proto",
     "proto/keyspacepb.proto",
     "proto/kvrpcpb.proto",

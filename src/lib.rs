@@ -62,8 +62,8 @@ pub use esker_model::{
 };
 #[doc(inline)]
 pub use esker_node::{
-    COMMIT, Cluster, ClusterOptions, Error, MAX_STORES, Node, NodeBuilder, NodeSettings, Roles,
-    VERSION,
+    COMMIT, Call, Cluster, ClusterOptions, Error, FunctionResult, MAX_STORES, Node, NodeBuilder,
+    NodeSettings, Roles, VERSION,
 };
 #[doc(inline)]
 pub use esker_rpc::tls::{Credentials, Tls, TlsError, TlsMode};

@@ -11,6 +11,15 @@ pub const STREAM_WINDOW_BYTES: u32 = 256 << 10;
 /// How many unread bytes of all streams of a connection together may be in flight.
 pub const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
 
+/// The largest argument of a function.
+pub const MAX_ARGUMENT_BYTES: usize = 1 << 20;
+
+/// The most bytes that a function may emit in one run.
+pub const MAX_RUN_RESULT_BYTES: usize = 16 << 20;
+
+/// How long one run of a function may take.
+pub const RUN_TIME_LIMIT: std::time::Duration = std::time::Duration::from_secs(5);
+
 /// The most keys and ranges, together, in the read set of one request.
 pub const MAX_READ_SET_ENTRIES: usize = 16_384;
 

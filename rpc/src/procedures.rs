@@ -21,6 +21,7 @@ use crate::proto::{errorpb, tikvpb};
 /// The messages that the table names, from all packages.
 pub(crate) mod messages {
     pub(crate) use crate::proto::bulkpb::*;
+    pub(crate) use crate::proto::functionpb::{CallRequest, CallResponse};
     pub(crate) use crate::proto::kvrpcpb::*;
     pub(crate) use crate::proto::ownershippb::{SetOwnershipRequest, SetOwnershipResponse};
 }
@@ -96,6 +97,7 @@ macro_rules! with_procedures {
                 StoreSafeTs(StoreSafeTsRequest) -> StoreSafeTsResponse = get_store_safe_ts,
                 ClosedTimestamps(ClosedTimestampsRequest) -> ClosedTimestampsResponse
                     = get_closed_timestamps,
+                Call(CallRequest) -> CallResponse = kv_call,
                 Export(ExportRequest) -> ExportResponse = export,
                 Ingest(IngestRequest) -> IngestResponse = ingest,
                 RawExport(RawExportRequest) -> RawExportResponse = raw_export,

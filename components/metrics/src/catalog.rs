@@ -48,6 +48,13 @@ pub static CATALOG: &[Family] = &[
         .by(&[("reason", &["expired", "deleted"])]),
     counter("esker_reads_refused_total", "Reads refused for lack of response memory or threads.")
         .by(&[("reason", &["answers", "threads"])]),
+    counter("esker_function_runs_total", "Runs of functions, each over some rows of one region.")
+        .by(&[("function", &[]), ("outcome", &[])]),
+    counter(
+        "esker_function_unknown_total",
+        "Requests for a function that this node does not have.",
+    ),
+    gauge("esker_function_threads", "Threads that are running a function."),
     gauge("esker_responses_unread_bytes", "Memory held by responses that clients have not read."),
     counter("esker_store_busy_total", "Attempts that met a full queue."),
     counter("esker_requests_held_total", "Requests held until there was capacity or a leader."),

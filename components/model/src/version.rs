@@ -73,6 +73,8 @@ pub enum Feature {
     RangeMutations,
     /// Versions that expire, which an older store would serve for ever.
     RowExpiry,
+    /// Calls of functions, which an older store does not serve.
+    Functions,
 }
 
 impl Feature {
@@ -86,6 +88,7 @@ impl Feature {
             | Feature::Versionstamps
             | Feature::Operands
             | Feature::RangeMutations
+            | Feature::Functions
             | Feature::RowExpiry => ClusterVersion::V0_3,
         }
     }
@@ -101,6 +104,7 @@ impl fmt::Display for Feature {
             Feature::Versionstamps => "a versionstamped key",
             Feature::Operands => "`add`, `min` or `max`",
             Feature::RangeMutations => "deleting or locking a range in a transaction",
+            Feature::Functions => "counting or calling a function",
             Feature::RowExpiry => "the expiry of a transactional key",
         })
     }

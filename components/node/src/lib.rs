@@ -21,6 +21,6 @@ pub mod version;
 
 pub use cluster::{Cluster, ClusterOptions, MAX_STORES};
 pub use error::{Error, ErrorKind};
-pub use node::{Node, NodeBuilder, Roles};
+pub use node::{Call, FunctionResult, Node, NodeBuilder, Roles};
 pub use settings::NodeSettings;
 pub use version::{COMMIT, VERSION};

@@ -30,6 +30,7 @@ use esker_raftstore::StoreHandle;
 use esker_rpc::metered::Metered;
 use esker_rpc::service::StoreService;
 use esker_rpc::tls::{Tls, TlsMode};
+use esker_storage::Functions;
 use fnv::FnvHasher;
 use futures_util::FutureExt as _;
 use tokio::net::TcpListener;
@@ -46,6 +47,7 @@ use crate::{Error, NodeSettings};
 
 pub use address::AddressesError;
 pub use esker_rpc::address::{Address, AddressError};
+pub use esker_storage::{Call, FunctionResult};
 pub use security::MANAGED_STEM;
 
 /// The folders of the store and of the placement member in a node's data directory.
@@ -106,6 +108,7 @@ pub struct NodeBuilder {
     tls: Option<Tls>,
     tls_mode: TlsMode,
     local_transport: LocalTransport,
+    functions: Functions,
 }
 
 /// A node that runs in this process. Stop it with [`Node::stop`]. Dropping it also stops it, but
@@ -182,6 +185,7 @@ impl Node {
             tls: None,
             tls_mode: TlsMode::default(),
             local_transport: LocalTransport::default(),
+            functions: Functions::default(),
         }
     }
 
@@ -375,6 +379,34 @@ impl NodeBuilder {
     /// overrides the one given here.
     pub fn labels(mut self, labels: Vec<(String, String)>) -> Self {
         self.labels = labels;
+        self
+    }
+
+    /// Registers a function that clients can run over a range of transactional keys, with
+    /// [`Snapshot::call`](esker_client::Snapshot::call). It replaces an earlier one of this name.
+    /// Register it with every node that has a store, because a region can move to any of them.
+    ///
+    /// It runs several times for one call, each time over some of the rows, on threads of its own.
+    /// A run may be repeated, so the function must have no effect but its results. An error, a
+    /// panic, or a run of more than five seconds fails the call, and the node keeps running.
+    ///
+    /// ```
+    /// # use esker_node::Node;
+    /// let builder = Node::builder().function("bytes", |call| {
+    ///     let mut bytes = 0;
+    ///     while let Some((key, value)) = call.next_row() {
+    ///         bytes += (key.len() + value.len()) as u64;
+    ///     }
+    ///     call.emit(bytes.to_be_bytes());
+    ///     Ok(())
+    /// });
+    /// ```
+    pub fn function(
+        mut self,
+        name: impl Into<String>,
+        function: impl Fn(&mut Call) -> FunctionResult + Send + Sync + 'static,
+    ) -> Self {
+        self.functions.insert(name, function);
         self
     }
 

@@ -26,6 +26,7 @@ use esker_rpc::proto::bulkpb::{
     ExportResponse, IngestResponse, RawExportResponse, RawIngestResponse, RawPinResponse,
 };
 use esker_rpc::proto::errorpb;
+use esker_rpc::proto::functionpb::CallResponse;
 use esker_rpc::proto::kvrpcpb::*;
 use esker_rpc::proto::ownershippb::SetOwnershipResponse;
 use esker_rpc::server::OTHER_CLUSTER_ADVICE;
@@ -272,6 +273,7 @@ refusable! {
         SetOwnershipResponse,
     }
     key_error {
+        CallResponse => |response, error| response.errors.push(*error),
         GetResponse => |response, error| response.error = Some(error),
         CommitResponse => |response, error| response.error = Some(error),
         CleanupResponse => |response, error| response.error = Some(error),

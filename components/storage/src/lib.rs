@@ -9,6 +9,7 @@
 //! |---|---|
 //! | [`raw`] | requests on raw keys: one function for each, with its meaning |
 //! | `txn` | requests of transactions: locks, versions, waits, closed timestamps, garbage collection |
+//! | `functions` | the functions that a program has registered, and their runs next to the data |
 //! | `bulk` | the chunks of exports, pinned views, and the pause of raw writes |
 //! | `time` | the cluster's time, by which raw values expire |
 //! | `sweep` | background scans that remove unreadable data |
@@ -28,6 +29,7 @@ mod boundaries;
 mod bulk;
 pub mod cluster;
 pub mod error;
+mod functions;
 pub mod keys;
 mod ownership;
 mod pairs;
@@ -57,6 +59,7 @@ use esker_rpc::service::{
 
 pub use cluster::Cluster;
 pub use error::StorageError;
+pub use functions::{Call, FunctionResult, Functions};
 pub use reads::ReadLimits;
 pub use txn::old_locks::OldLock;
 
@@ -86,6 +89,7 @@ struct Shared {
     time: Arc<time::ClusterClock>,
     expiries: Arc<ExpiryTracker>,
     bulk: Arc<bulk::Bulk>,
+    functions: Arc<functions::Registry>,
     ownership: Arc<ownership::Tables>,
     has_other_threads: bool,
 }
@@ -110,6 +114,7 @@ impl Storage {
             time: Arc::default(),
             expiries,
             bulk: Arc::default(),
+            functions: Arc::new(functions::Registry::new(&Functions::default(), limits.threads)),
             ownership: Arc::default(),
             has_other_threads: true,
         };
@@ -240,6 +245,7 @@ impl Storage {
             Request::Scan(request) => {
                 large_reply!(Scan, txn::reads::scan::scan(&self, request, caller))
             }
+            Request::Call(request) => large_reply!(Call, functions::run(&self, request, caller)),
             Request::ScanLock(request) => {
                 large_reply!(ScanLock, txn::reads::scan_lock::scan_lock(&self, request, caller))
             }

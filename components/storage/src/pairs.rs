@@ -68,6 +68,14 @@ impl Pairs {
         std::mem::take(&mut self.pairs)
     }
 
+    /// Takes back the list of an earlier [`take`](Self::take). If all its pairs have been dropped,
+    /// later pairs overwrite their block.
+    pub fn recycle(&mut self, mut spent: Vec<KvPair>) {
+        spent.clear();
+        self.pairs = spent;
+        let _ = self.block.try_reclaim(self.block_bytes);
+    }
+
     fn copy(&mut self, bytes: &[u8]) -> Bytes {
         if bytes.is_empty() {
             return Bytes::new();

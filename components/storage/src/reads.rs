@@ -96,6 +96,8 @@ impl Default for ReadLimits {
 
 /// The quotas and threads that a store's reads share.
 pub(crate) struct Reads {
+    /// The configured number of threads.
+    pub threads: usize,
     quota: Arc<ResponseQuota>,
     in_flight: Arc<Semaphore>,
     waiting: Semaphore,
@@ -109,6 +111,7 @@ pub(crate) struct Reads {
 impl Reads {
     pub fn new(limits: ReadLimits) -> Arc<Self> {
         Arc::new(Reads {
+            threads: limits.threads,
             quota: ResponseQuota::new(limits.response_bytes, RETRY_TIMEOUT),
             in_flight: Arc::new(Semaphore::new(MAX_LONG_READS)),
             waiting: Semaphore::new(MAX_WAITING_READS),
@@ -163,12 +166,12 @@ pub(crate) struct TimeSlice {
 }
 
 impl TimeSlice {
-    fn new(reservation: Reservation) -> Self {
+    pub fn new(reservation: Reservation) -> Self {
         let (until, mode) = (None, ScanMode::Unlimited);
         TimeSlice { reservation, response_bytes: 0, until, unchecked_bytes: 0, mode, expired: 0 }
     }
 
-    fn begin(&mut self, length: Duration, mode: ScanMode) {
+    pub fn begin(&mut self, length: Duration, mode: ScanMode) {
         self.until = Some(Instant::now() + length);
         self.unchecked_bytes = 0;
         self.mode = mode;

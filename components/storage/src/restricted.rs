@@ -81,7 +81,7 @@ pub(crate) fn serve(
     let is_special = match &request {
         Request::Scan(_) | Request::ScanLock(_) => true,
         Request::RawScan(_) => access.keys().is_some(),
-        Request::Get(_) | Request::BatchGet(_) => is_read_only,
+        Request::Get(_) | Request::BatchGet(_) | Request::Call(_) => is_read_only,
         Request::CheckTxnStatus(_) | Request::Cleanup(_) => is_read_only,
         Request::ResolveLock(resolve) => is_read_only || resolve.keys.is_empty(),
         Request::PessimisticRollback(rollback) => rollback.keys.is_empty(),
@@ -481,6 +481,9 @@ impl LockSearch {
 fn locks_of(reply: &Reply) -> Vec<&LockInfo> {
     let (error, pairs) = match reply {
         Reply::ScanLock(listed) => return listed.locks.iter().collect(),
+        Reply::Call(run) => {
+            return run.errors.iter().filter_map(|it| it.locked.as_deref()).collect();
+        }
         Reply::Get(read) => (&read.error, &[][..]),
         Reply::BatchGet(read) => (&read.error, &read.pairs[..]),
         Reply::Scan(read) => (&read.error, &read.pairs[..]),

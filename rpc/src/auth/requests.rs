@@ -41,6 +41,7 @@ fn need(request: &Request) -> Need {
         | Request::BatchGet(_)
         | Request::Scan(_)
         | Request::Validate(_)
+        | Request::Call(_)
         | Request::ScanLock(_)
         | Request::ReadIndex(_)
         | Request::MvccGetByKey(_)
@@ -150,6 +151,7 @@ fn check_keys(request: &Request, access: &Access) -> Result<(), Denied> {
         Request::Get(it) => one(txn, &it.key),
         Request::BatchGet(it) => all(txn, &it.keys),
         Request::MvccGetByKey(it) => one(txn, &it.key),
+        Request::Call(it) => access.check_range(txn, &it.start_key, &it.end_key),
         Request::ReadIndex(it) => ranges(txn, &it.ranges, false),
         // Check the primary and the secondaries too: a client that later resolves the lock acts on them
         // with its own rights.

@@ -116,7 +116,7 @@ const METHODS: &[(&str, Rule, &str)] = &[
         GetStoreSafeTS GetHealthFeedback RawGet RawBatchGet RawScan RawBatchScan RawGetKeyTTL
         RawChecksum KvPrewrite KvCommit KvBatchRollback KvPessimisticLock KVPessimisticRollback
         KvTxnHeartBeat KvCheckSecondaryLocks KvDeleteRange KvGC SplitRegion RawPut RawBatchPut
-        RawDelete RawBatchDelete RawDeleteRange RawCompareAndSwap KvValidate"),
+        RawDelete RawBatchDelete RawDeleteRange RawCompareAndSwap KvValidate KvCall"),
     // These are refused in the form that their clients understand.
     ("tikvpb.Tikv", plain(Need::Read), "Coprocessor KvFlashbackToVersion
         KvPrepareFlashbackToVersion KvFlush KvBufferBatchGet BroadcastTxnStatus"),

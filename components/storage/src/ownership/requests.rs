@@ -169,6 +169,9 @@ fn visit<'a>(
         Request::Scan(it) => {
             named!(txn, read_at(it.version), [scanned(&it.start_key, &it.end_key, it.reverse)])
         }
+        Request::Call(it) => {
+            named!(txn, read_at(it.version), [Scanned(&it.start_key, &it.end_key)])
+        }
         Request::Export(it) => {
             named!(txn, read_at(it.until_ts), [Whole(&it.start_key, &it.end_key)])
         }

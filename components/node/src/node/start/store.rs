@@ -63,6 +63,7 @@ pub(super) async fn open(
     let handle = store.handle().clone();
     let with_oracle = placement.with_local_oracles(node.local_oracle());
     let storage = open_storage(handle.clone(), with_oracle, builder.settings.reads())
+        .with_functions(&builder.functions)
         .with_volatile_locks(builder.settings.pessimistic_locks_in_memory);
     // The command watchdog must run before the service opens. Without it, a command ends with its caller's runtime.
     let maintenance = critical_task::start(

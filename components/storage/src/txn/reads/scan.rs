@@ -4,6 +4,8 @@
 //! versions, and then only the locks within that chunk. Locks are written and deleted constantly,
 //! so a search for the next lock after the last pair could have to skip very many deleted ones.
 
+pub(crate) mod rows;
+
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -20,6 +22,7 @@ use esker_rpc::service::Caller;
 use super::{LockCheck, ReadContext};
 use crate::pairs::Pairs;
 use crate::reads::{Read, TimeSlice};
+use crate::target::Target;
 use crate::txn::key::{self, Key};
 use crate::txn::lock_table::Span;
 use crate::txn::reader::{Reader, Version};
@@ -77,13 +80,7 @@ impl Read for Scan {
             && self.found_bytes < self.options.max_bytes
             && let Some(range) = self.next_range()
         {
-            let (chunk, mut is_over) = self.read_versions(slice, &range)?;
-            let pairs = self.chunk.take();
-            let (mut pairs, stopped_at) = self.with_locks(slice, &chunk, pairs)?;
-            if let Some(key) = stopped_at {
-                (self.remaining, is_over) =
-                    (split_after(&range, &key.stored, self.options.is_reverse).1, true);
-            }
+            let (mut pairs, is_over) = self.read_chunk(slice, &range)?;
             if self.options.step > 1 {
                 self.keep_samples(slice, &mut pairs);
             }
@@ -140,6 +137,23 @@ impl Scan {
         remaining
             .take()
             .or_else(|| if options.is_reverse { parts.next_back() } else { parts.next() })
+    }
+
+    /// Reads the first pairs of `range`, and leaves the rest of it in `remaining`. Also returns
+    /// whether the time slice is over.
+    fn read_chunk(
+        &mut self,
+        slice: &mut TimeSlice,
+        range: &KeyRange,
+    ) -> Result<(Vec<KvPair>, bool), StorageError> {
+        let (chunk, mut is_over) = self.read_versions(slice, range)?;
+        let pairs = self.chunk.take();
+        let (pairs, stopped_at) = self.with_locks(slice, &chunk, pairs)?;
+        if let Some(key) = stopped_at {
+            (self.remaining, is_over) =
+                (split_after(range, &key.stored, self.options.is_reverse).1, true);
+        }
+        Ok((pairs, is_over))
     }
 
     /// Reads the versions of the next keys. Returns the range that it covered, and whether the time
@@ -390,7 +404,29 @@ pub(crate) async fn scan(
     request: ScanRequest,
     caller: Caller,
 ) -> Result<(ScanResponse, ResponsePermit), StorageError> {
-    let mut target = storage.target(request.context.as_ref())?;
+    if request.esker_is_probe {
+        let (target, _, part) = locate(storage, &request)?;
+        // Take the region's view even if there is nothing to search, because the client's route may
+        // be outdated.
+        let found = match part {
+            Some(part) => storage.find_txn_key(target, part).await?,
+            None => storage.view(target).await.map(|_| None)?,
+        };
+        let pairs = Vec::from_iter(found.map(|key| KvPair { key, ..Default::default() }));
+        return Ok((ScanResponse { pairs, ..Default::default() }, ResponsePermit::default()));
+    }
+    let (target, begin) = prepare(storage, &request).await?;
+    let (pairs, permit) = storage.read(target, caller.connection, |view, _| begin(view)).await?;
+    storage.end_read(target.region, Timestamp(request.version)).await?;
+    Ok((ScanResponse { pairs, ..Default::default() }, permit))
+}
+
+/// The target of a scan, its range in stored keys, and the part of that range in the region.
+fn locate(
+    storage: &Storage,
+    request: &ScanRequest,
+) -> Result<(Target, Option<KeyRange>, Option<KeyRange>), StorageError> {
+    let target = storage.target(request.context.as_ref())?;
     let range = if request.reverse {
         key::range(&request.end_key, &request.start_key)
     } else {
@@ -403,21 +439,21 @@ pub(crate) async fn scan(
         Some(known) => range.as_ref().and_then(|range| range.intersection(&known.range)),
         None => range.clone(),
     };
-    if request.esker_is_probe {
-        // Take the region's view even if there is nothing to search, because the client's route may
-        // be outdated.
-        let found = match part {
-            Some(part) => storage.find_txn_key(target, part).await?,
-            None => storage.view(target).await.map(|_| None)?,
-        };
-        let pairs = Vec::from_iter(found.map(|key| KvPair { key, ..Default::default() }));
-        return Ok((ScanResponse { pairs, ..Default::default() }, ResponsePermit::default()));
-    }
+    Ok((target, range, part))
+}
+
+/// Performs the steps that precede a scan's view. Returns the target of that view, and a function
+/// that begins the scan on it.
+async fn prepare(
+    storage: &Storage,
+    request: &ScanRequest,
+) -> Result<(Target, impl Fn(RegionSnapshot) -> Scan + use<>), StorageError> {
+    let (mut target, range, part) = locate(storage, request)?;
     let asked = (request.context.as_ref(), request.version, false);
     let parts = storage.own_txn_parts(part.as_ref());
     let reading = storage.begin_read(&mut target, asked, Span::Ranges(&parts)).await?;
     let options = Arc::new(ScanOptions {
-        range: range.clone(),
+        range,
         reading,
         limit: request.limit as usize,
         max_bytes: page_limit(request.max_bytes),
@@ -425,10 +461,10 @@ pub(crate) async fn scan(
         is_reverse: request.reverse,
         step: request.sample_step.max(1) as usize,
     });
-    let inside = |region: &Region| -> Vec<KeyRange> {
+    let inside = move |region: &Region| -> Vec<KeyRange> {
         parts.iter().filter_map(|part| part.intersection(&region.range)).collect()
     };
-    let begin = |view: RegionSnapshot, _| Scan {
+    let begin = move |view: RegionSnapshot| Scan {
         remaining: None,
         parts: inside(view.descriptor()).into_iter(),
         view,
@@ -440,7 +476,5 @@ pub(crate) async fn scan(
         stored: Vec::new(),
         plain: Vec::new(),
     };
-    let (pairs, permit) = storage.read(target, caller.connection, begin).await?;
-    storage.end_read(target.region, options.reading.ts).await?;
-    Ok((ScanResponse { pairs, ..Default::default() }, permit))
+    Ok((target, begin))
 }
