@@ -1,4 +1,5 @@
-//! Three independent checkers, each of which decides whether snapshot isolation allows a history.
+//! The checkers. [`serializable`] decides whether the history of programs is strictly serializable.
+//! Three independent checkers decide whether snapshot isolation allows the history of the workloads:
 //!
 //! | checker | method |
 //! |---|---|
@@ -10,13 +11,14 @@
 
 pub mod cycles;
 pub mod invariants;
+pub mod serializable;
 pub mod timestamps;
 
 use crate::history::History;
 use crate::workload::Workload;
 use cycles::Level;
 
-/// An observation that snapshot isolation forbids.
+/// An observation that the isolation level forbids.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{invariant}: {what}")]
 pub struct Violation {
@@ -33,6 +35,7 @@ pub fn all(history: &History) -> Result<(), Violation> {
     if let Some(what) = history.nonsense.first() {
         return Err(Violation { invariant: "a response fits its question", what: what.clone() });
     }
+    serializable::check(&history.attempts)?;
     timestamps::check(history)?;
     for workload in Workload::ALL {
         invariants::check(history, workload)?;

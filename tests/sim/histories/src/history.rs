@@ -9,6 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use esker_model::Timestamp;
 
+use crate::attempt::Attempt;
 use crate::workload::Workload;
 
 /// A logical time that orders the starts and ends of all clients' operations. It stands for real
@@ -138,7 +139,14 @@ impl fmt::Display for Record {
             }
         }
         self.locks.iter().try_for_each(|key| write!(f, ", locked {key}"))?;
-        match self.outcome {
+        self.outcome.fmt(f)
+    }
+}
+
+/// The end of a record's line.
+impl fmt::Display for Outcome {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
             Outcome::Read => Ok(()),
             Outcome::Committed(commit_ts) => write!(f, ": committed at {commit_ts}"),
             Outcome::Failed => f.write_str(": failed"),
@@ -152,6 +160,8 @@ impl fmt::Display for Record {
 pub struct History {
     /// The records, in the order in which they ended.
     pub records: Vec<Record>,
+    /// The attempts at programs.
+    pub attempts: Vec<Attempt>,
     /// Responses that are wrong in any history, such as a scan that is out of order.
     pub nonsense: Vec<String>,
     /// How often each kind of event occurred. Tests check these counts, because a run proves
@@ -200,6 +210,12 @@ impl History {
     pub fn end(&mut self, mut record: Record) {
         record.ended = self.now();
         self.records.push(record);
+    }
+
+    /// Adds an attempt that ends now.
+    pub fn end_attempt(&mut self, mut attempt: Attempt) {
+        attempt.ended = self.now();
+        self.attempts.push(attempt);
     }
 
     pub(crate) fn count(&mut self, what: impl Into<String>) {
