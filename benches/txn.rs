@@ -85,7 +85,7 @@ async fn main() {
 
 async fn load(client: &TxnClient) -> Result<(), ClientError> {
     let bounds = ["b", "c", "p", "q", "r"].map(|bound| memcomparable::encode(bound.as_bytes()));
-    client.kv().split_region(bounds.into()).await?;
+    client.kv().split_region(bounds).await?;
     let mut txn = client.begin_optimistic().await?;
     for (range, rows) in [('a', *CLIENTS * KEYS), ('b', *CLIENTS * KEYS), ('c', ROWS)] {
         for row in 0..rows {
@@ -95,7 +95,7 @@ async fn load(client: &TxnClient) -> Result<(), ClientError> {
     txn.commit().await?;
     client.flush().await;
     let raw = (0..ROWS).map(|row| (key('r', row), Bytes::from_static(&VALUE)));
-    client.kv().batch_put(raw.collect()).await
+    client.kv().batch_put(raw).await
 }
 
 async fn measure(title: &str, client: &TxnClient) {

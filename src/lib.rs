@@ -8,6 +8,7 @@
 //! | connect to a remote cluster | [`PlacementClient::connect`] |
 //! | read and write raw keys | [`KvClient`], from [`Node::client`] or [`PlacementClient::client`] |
 //! | run transactions | [`TxnClient`], from [`Node::txn_client`] or [`PlacementClient::txn_client`] |
+//! | scan a range, and build ordered keys | [`Scan`], [`IntoKeyRange`], [`prefix`], [`tuple`](mod@tuple) |
 //! | follow the changes of a range | [`watch`] |
 //! | split and merge regions, move replicas and leaders | [`AdminClient`] |
 //! | take locks and elect leaders | `concurrency`, behind the feature `etcd` |
@@ -46,15 +47,16 @@ pub mod cli;
 #[cfg(doctest)]
 mod manual;
 
-/// The type of keys and values, cheap to clone. `String`, `Vec<u8>` and `&'static str` convert to it.
+/// The keys and values that reads return, cheap to clone. Calls take anything that is bytes.
 pub use bytes::Bytes;
 #[doc(inline)]
 pub use esker_client::{
-    AdminClient, ClientError, ErrorKind, KvClient, PlacementClient, RegionInfo, Snapshot,
-    Transaction, TxnClient, TxnOptions,
+    AdminClient, ClientError, ErrorKind, IntoKeyRange, KvClient, PlacementClient, RegionInfo, Scan,
+    Snapshot, Transaction, TxnClient, TxnOptions,
     admin::{Scattered, SplitAt, StoreInfo},
     kv::{KeyTtl, Pair, Swap},
-    txn::{Collected, Page, Resolved},
+    prefix,
+    txn::{Collected, Resolved},
 };
 #[doc(inline)]
 pub use esker_model::{
@@ -67,6 +69,10 @@ pub use esker_node::{
 };
 #[doc(inline)]
 pub use esker_rpc::tls::{Credentials, Tls, TlsError, TlsMode};
+
+/// Tuples as keys that sort as the tuples do, and subspaces of them: the crate `foundationdb-tuple`. A
+/// [`Subspace`](tuple::Subspace) is also a [range](IntoKeyRange). `docs/reads.md` has an example.
+pub use esker_client::tuple;
 
 /// Watches deliver the changes of a range of keys as they happen. Open one with [`TxnClient::watch`]
 /// or [`KvClient::watch`]. `docs/watch.md` states the guarantees.

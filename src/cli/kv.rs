@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use clap::{Arg, ArgGroup, Args, Command, Subcommand};
 use esker_client::kv::KeyTtl;
+use esker_client::range::between;
 use esker_common::setting::Unit;
 use esker_common::text::display_key;
 use esker_model::limits::MAX_KEY_BYTES;
@@ -305,7 +306,7 @@ impl KvArguments {
                          add --unbounded if the key is meant"
                     )));
                 }
-                cluster.kv().await?.delete_range(from, to).await?;
+                cluster.kv().await?.delete_range(between(from, to)).await?;
                 print_done(json)
             }
             KvCommand::Scan { keys, limit, reverse } => {

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::{Args, Subcommand};
+use esker_client::range::between;
 use esker_client::{ClientError, Snapshot, TxnClient};
 use esker_model::Timestamp;
 use serde::Serialize;
@@ -180,7 +181,8 @@ impl TxnCommand {
             }
             TxnCommand::Locks { range, resolve: true } => {
                 let (from, to) = range.bounds()?;
-                let resolved = ResolvedView::from(client.resolve_abandoned(from, to).await?);
+                let resolved =
+                    ResolvedView::from(client.resolve_abandoned(between(from, to)).await?);
                 if json { print_json(&resolved) } else { print(&resolved.to_string()) }
             }
             TxnCommand::Locks { range, resolve: false } => list_locks(client, &range, json).await,
@@ -210,7 +212,7 @@ async fn list_locks(
     json: bool,
 ) -> Result<(), CliError> {
     let (from, to) = range.bounds()?;
-    let mut locks = client.locks(from, to, range.limit + 1).await?;
+    let mut locks = client.locks(between(from, to), range.limit + 1).await?;
     let next = if locks.len() > range.limit as usize { locks.pop() } else { None };
     let now = client.timestamp().await?;
     let locks: Vec<LockView> = locks.into_iter().map(|lock| LockView::new(lock, now)).collect();

@@ -74,7 +74,7 @@ impl Site {
             transaction.delete(key).await.expect("it is buffered");
         }
         transaction.commit().await.expect("it commits");
-        self.kv.delete_range("", "").await.expect("it is deleted");
+        self.kv.delete_range(..).await.expect("it is deleted");
     }
 
     async fn destroy_range(&self, from: &str, to: &str) {

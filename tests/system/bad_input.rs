@@ -664,7 +664,7 @@ async fn a_store_of_another_cluster_at_a_known_address_is_named_in_one_line() {
 async fn a_request_for_what_is_not_here_gets_the_region_error_that_clients_act_on() {
     let (cluster, operator) = one_store().await;
     let outdated = Raw::connect(&operator).await.context();
-    operator.kv().split_region(vec!["b".into()]).await.expect("it splits");
+    operator.kv().split_region(["b"]).await.expect("it splits");
     eventually("placement hears of the split", MAX_WAIT, async || {
         let range = esker_model::KeyRange::new("a".into(), Some("b".into())).expect("a range");
         let regions = operator.regions_in(&range).await;

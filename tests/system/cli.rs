@@ -158,8 +158,8 @@ async fn regions_are_listed_shown_found_split_and_led_elsewhere() {
     let text = shell.text(&["region", "show", &id]).await;
     assert!(text.contains(&id) && text.lines().count() > STORES, "{text}");
 
-    let keys = (0..200).map(|number| (format!("h{number:03}").into(), vec![b'v'; 500].into()));
-    shell.operator.kv().batch_put(keys.collect()).await.expect("a batch put");
+    let keys = (0..200).map(|number| (format!("h{number:03}"), [b'v'; 500]));
+    shell.operator.kv().batch_put(keys).await.expect("a batch put");
     let table = shell.table(&["region", "split", &id, "--parts", "2"]).await;
     assert_eq!(table.len(), 3, "{table:?}");
     shell.stop().await;

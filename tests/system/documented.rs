@@ -145,7 +145,7 @@ async fn a_remote_program_writes_keys_splits_a_region_and_moves_it() {
     let (client, admin) = (placement.txn_client(), placement.admin_client());
     placement.client().put("cache/7", "raw").await.expect("a raw write");
     let written = client.put("order/5000", "open").await.expect("a commit");
-    client.split_region(vec!["order/5000".into()]).await.expect("a split");
+    client.split_region(["order/5000"]).await.expect("a split");
 
     let stores = admin.stores().await.expect("the stores");
     let addresses: BTreeSet<_> = stores.iter().map(|store| store.address.as_str()).collect();

@@ -161,8 +161,8 @@ async fn a_load_in_key_order_ends_with_regions_of_the_right_size_led_by_all_stor
     let operator = Operator::connect(&[cluster.placement_address().to_owned()]).await;
     let numbers: Vec<usize> = (0..VALUES).collect();
     for batch in numbers.chunks(16) {
-        let pairs = batch.iter().map(|n| (format!("k{n:05}").into(), vec![b'x'; VALUE].into()));
-        client.batch_put(pairs.collect()).await.expect("a write");
+        let pairs = batch.iter().map(|n| (format!("k{n:05}"), vec![b'x'; VALUE]));
+        client.batch_put(pairs).await.expect("a write");
     }
     let regions = eventually("the regions are split, and spread", MAX_WAIT, async || {
         let regions = operator.regions_in(&KeyRange::from("k".into())).await;
@@ -206,8 +206,8 @@ async fn a_small_region_that_everybody_reads_is_split_and_its_parts_are_led_by_d
         let cluster = Cluster::start(options).await.expect("a cluster");
         let client = cluster.client().await.expect("a client");
         let operator = Operator::connect(&[cluster.placement_address().to_owned()]).await;
-        let pairs = (0..KEYS).map(|number| (key(number).into(), "value".into()));
-        client.batch_put(pairs.collect()).await.expect("a write");
+        let pairs = (0..KEYS).map(|number| (key(number), "value"));
+        client.batch_put(pairs).await.expect("a write");
         let mut readers = JoinSet::new();
         for reader in 0..READERS {
             let client = client.clone();

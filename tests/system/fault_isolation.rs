@@ -316,11 +316,11 @@ async fn scans_of_a_large_region_and_of_what_was_deleted_there_move_no_leader() 
     for first in (0..SCANNED).step_by(BATCH) {
         let value = Bytes::from(vec![b'v'; 100]);
         let pairs = (first..first + BATCH).map(|number| (key("kept", number), value.clone()));
-        client.batch_put(pairs.collect()).await.expect("they are written");
+        client.batch_put(pairs).await.expect("they are written");
     }
     for first in (0..DELETED * more).step_by(BATCH) {
         let keys = (first..first + BATCH).map(|number| key("gone", number));
-        client.batch_delete(keys.collect()).await.expect("they are deleted");
+        client.batch_delete(keys).await.expect("they are deleted");
     }
     println!("made in {:?}", began.elapsed());
 

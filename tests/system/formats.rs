@@ -54,7 +54,7 @@ async fn a_migrated_playground_keeps_its_data_through_transactions_and_a_restart
     cluster.txn_client().await.unwrap().put("txn/a", "1").await.unwrap();
     fixture.contents.transactions.insert("txn/a".into(), "1".into());
     let operator = Operator::connect(&[cluster.placement_address().to_owned()]).await;
-    operator.kv().split_region(vec!["first/5".into()]).await.unwrap();
+    operator.kv().split_region(["first/5"]).await.unwrap();
     cluster.stop().await;
 
     let cluster = Cluster::start(options).await.unwrap();

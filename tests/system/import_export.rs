@@ -138,7 +138,7 @@ async fn exported_raw_keys_are_imported_exactly_from_files_and_pipes() {
     let (source, target) = tokio::join!(Site::start(), Site::start());
     source.kv.batch_put(awkward_pairs()).await.expect("the pairs are written");
     source.kv.put_with_ttl("session", "ann", 3_600).await.expect("a put");
-    source.kv.split_region(vec!["A".into(), "m".into()]).await.expect("a split");
+    source.kv.split_region(["A", "m"]).await.expect("a split");
     let expected = source.raw_pairs().await;
     for (name, encoding) in [("a.csv", "text"), ("b.tsv", "base64"), ("c.jsonl", "hex")] {
         let file = source.path(name);
@@ -147,7 +147,7 @@ async fn exported_raw_keys_are_imported_exactly_from_files_and_pipes() {
         target.json(&["import", &file]).await;
         assert_eq!(target.raw_pairs().await, expected, "{name}");
         target.assert_expires_in_an_hour("session").await;
-        target.kv.delete_range("", "").await.expect("the keys are deleted");
+        target.kv.delete_range(..).await.expect("the keys are deleted");
     }
     let (from, to) = (source.address(), target.address());
     let pipe = format!("'{ESKER}' export --placement {from} | '{ESKER}' import --placement {to}");
@@ -201,7 +201,7 @@ async fn a_cluster_is_copied_by_tikvs_protocol_with_its_expiry_or_at_one_timesta
     let copy = ["import", "--from-tikv", source.address()];
     source.kv.batch_put(awkward_pairs()).await.expect("the pairs are written");
     source.kv.put_with_ttl("session", "ann", 3_600).await.expect("a put");
-    source.kv.split_region(vec!["m".into(), "t/2".into()]).await.expect("a split");
+    source.kv.split_region(["m", "t/2"]).await.expect("a split");
     for key in ["t/1", "t/3", "u"] {
         source.txn.put(key, "old").await.expect("a commit");
     }

@@ -91,8 +91,8 @@ async fn requests_by_which_the_client_would_delete_or_hide_keys_get_a_final_erro
     let cluster = Cluster::start(ClusterOptions { stores: 1, ..Default::default() }).await.unwrap();
     let operator = Operator::connect(&[cluster.placement_address().to_owned()]).await;
     let kv = operator.kv();
-    kv.batch_put(["b", "k", "n"].map(|key| (key.into(), "1".into())).into()).await.unwrap();
-    let region = kv.split_region(vec!["a".into(), "p".into()]).await.unwrap().remove(1);
+    kv.batch_put(["b", "k", "n"].map(|key| (key, "1"))).await.unwrap();
+    let region = kv.split_region(["a", "p"]).await.unwrap().remove(1);
     let address = operator.address(region.peers[0].store.0).await.unwrap();
     let context = Context { peer: None, ..misdirected(&region) };
     let mut java = connect(&address, JAVA).await;

@@ -59,7 +59,7 @@ async fn a_plain_client_neither_sees_nor_deletes_the_keys_of_keyspaces_and_of_et
     etcd.put(PutRequest { key: "config".into(), value: "1".into(), lease: 0 }).await.unwrap();
 
     kv.put("plain", "1").await.expect("a put");
-    kv.delete_range("a", "z").await.expect("a deletion");
+    kv.delete_range("a".."z").await.expect("a deletion");
     assert_eq!(kv.scan("", "", 99).await.expect("a scan"), []);
     assert_eq!(shop.get("order".to_owned()).await.expect("a get"), Some(b"1".to_vec()));
     let last = txns.put("z", "1").await.expect("a commit");

@@ -19,6 +19,7 @@ mod attempt;
 mod batch;
 mod cache;
 mod connections;
+mod cursor;
 mod deadline;
 mod dedup;
 mod direct;
@@ -30,6 +31,8 @@ mod page;
 mod ranges;
 mod replica;
 mod request;
+mod routing;
+mod scan;
 mod send_error;
 
 use std::sync::Arc;
@@ -52,6 +55,7 @@ use deadline::Timeout;
 
 pub(crate) use attempt::feed::FeedError;
 pub(crate) use cache::Route;
+pub(crate) use cursor::{Cursor, scan_bounds};
 pub(crate) use deadline::{Operation, attempt_timeout};
 pub(crate) use dedup::{WriteState, unknown};
 pub(crate) use direct::NoResponse;
@@ -59,7 +63,6 @@ pub(crate) use fan_out::FanOut;
 pub(crate) use lookup::At;
 pub(crate) use ops::{MAX_SCAN_PAGE, after};
 pub(crate) use page::{MAX_PAGE_BYTES, is_last_page, unread_keys};
-pub(crate) use ranges::check_range;
 pub(crate) use request::{MAX_INGEST_BYTES, RegionRequest};
 
 pub use batch::{MAX_IN_FLIGHT, MAX_REQUESTS_PER_BATCH};
@@ -83,12 +86,12 @@ const MAX_CONCURRENT_REGIONS: usize = 16;
 
 /// A client of one cluster's keys. Cheap to clone: clones share the cache and the connections.
 ///
-/// Keys and values are bytes. A key has 1 byte to 8 KiB. Keys are ordered by their bytes. A write
+/// Keys and values are anything that is bytes. A key has 1 byte to 8 KiB. Keys are ordered by their bytes. A write
 /// that succeeded is on the disks of a majority of its region's replicas, and every operation that
 /// begins afterwards sees it.
 ///
 /// ```no_run
-/// use esker_client::kv::KeyTtl;
+/// use esker_client::{kv::KeyTtl, prefix};
 /// # use esker_client::{ClientError, KvClient};
 ///
 /// # async fn example(client: KvClient) -> Result<(), ClientError> {
@@ -108,11 +111,11 @@ const MAX_CONCURRENT_REGIONS: usize = 16;
 ///     println!("{} s are left", left.as_secs());
 /// }
 ///
-/// // All keys that begin with `fruit/`: `0` is the character after `/`.
-/// for (key, value) in client.scan("fruit/", "fruit0", 100).await? {
+/// let mut fruit = client.range(prefix("fruit/"));
+/// while let Some((key, value)) = fruit.next().await? {
 ///     println!("{key:?}: {value:?}");
 /// }
-/// client.delete_range("session/", "session0").await?;
+/// client.delete_range(prefix("session/")).await?;
 /// # Ok(())
 /// # }
 /// ```

@@ -4,6 +4,7 @@
 //! |---|---|---|
 //! | [`kv`] | operations on keys | their results, from the stores that lead the regions |
 //! | [`txn`] | transactions over any keys | the steps of their commits, to the same stores |
+//! | [`range`], [`Scan`] | a range in any of its forms | its pairs, as a stream |
 //! | [`watch`] | a range of keys | its changes, from the stores that lead its regions |
 //! | [`placement`] | calls | responses of the member that leads |
 //! | [`admin`] | queries and changes of an operator | responses of placement and of single stores |
@@ -48,6 +49,8 @@ pub mod bulk;
 pub mod error;
 pub mod kv;
 pub mod placement;
+pub mod range;
+mod scan;
 pub mod txn;
 pub mod watch;
 
@@ -57,6 +60,9 @@ pub use error::{ClientError, ErrorKind};
 /// simulation.
 pub use esker_rpc::channel::Dialer;
 pub use esker_rpc::tls::{Certificate, Credentials, Tls, TlsError};
+pub use foundationdb_tuple as tuple;
 pub use kv::KvClient;
 pub use placement::{LocalOracle, PlacementClient, RegionInfo};
+pub use range::{IntoKeyRange, prefix};
+pub use scan::Scan;
 pub use txn::{Snapshot, Transaction, TxnClient, TxnOptions};

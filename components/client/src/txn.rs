@@ -62,7 +62,7 @@ pub use gc::Collected;
 pub use inspect::{Change, History, Lock, Version};
 pub use pessimistic::MAX_LOCK_LIFE;
 pub use resolve::Resolved;
-pub use snapshot::{Page, Snapshot};
+pub use snapshot::Snapshot;
 pub use transaction::Transaction;
 
 /// The size counted for each key on top of its bytes. It bounds the number of short keys in one

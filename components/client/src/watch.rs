@@ -41,29 +41,14 @@ use futures_util::Stream;
 
 use self::driver::Driver;
 use crate::error::{ClientError, ErrorKind};
-use crate::kv::{KvClient, after};
+use crate::kv::KvClient;
+use crate::range::IntoKeyRange;
 use crate::txn::{Snapshot, TxnClient};
+
+pub use crate::range::{key, prefix};
 
 /// The default of [`WatchOptions::buffer_bytes`].
 pub const DEFAULT_BUFFER_BYTES: usize = 64 << 20;
-
-/// The keys that begin with `prefix`.
-pub fn prefix(prefix: impl Into<Bytes>) -> KeyRange {
-    let start = prefix.into();
-    let end = start.iter().rposition(|byte| *byte != u8::MAX).map(|last| {
-        let mut end = start[..=last].to_vec();
-        end[last] += 1;
-        Bytes::from(end)
-    });
-    KeyRange::new(start, end).expect("the end has a greater byte than the start")
-}
-
-/// One key, as a range.
-pub fn key(key: impl Into<Bytes>) -> KeyRange {
-    let key = key.into();
-    let end = after(&key);
-    KeyRange::new(key, Some(end)).expect("a longer key is greater")
-}
 
 /// Where a watch begins, and what it delivers. Raw keys take only [`snapshot`](Self::snapshot).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -213,9 +198,13 @@ impl Watch {
     pub(crate) async fn open(
         kv: KvClient,
         txn: Option<(TxnClient, Snapshot)>,
-        range: KeyRange,
+        range: impl IntoKeyRange,
         options: WatchOptions,
     ) -> Result<Watch, ClientError> {
+        let Some(range) = range.into_key_range()? else {
+            let why = "the range holds no key, so there is nothing to watch";
+            return Err(ClientError::labelled(ErrorKind::InvalidInput, why));
+        };
         let longest = range.start().len().max(range.end().map_or(0, Bytes::len));
         // The range of the longest key ends one byte after it.
         if longest > MAX_KEY_BYTES + 1 {
@@ -262,19 +251,20 @@ impl KvClient {
     ///
     /// # Errors
     /// As [`watch_with`](Self::watch_with).
-    pub async fn watch(&self, range: KeyRange) -> Result<Watch, ClientError> {
+    pub async fn watch(&self, range: impl IntoKeyRange) -> Result<Watch, ClientError> {
         self.watch_with(range, WatchOptions::new()).await
     }
 
     /// Watches raw keys, with or without their present state.
     ///
     /// # Errors
-    /// - [`ErrorKind::InvalidInput`] for an option that needs history, or a bound that is longer than a key;
+    /// - [`ErrorKind::InvalidInput`] for an option that needs history, a backward or empty range, or a
+    ///   bound that is longer than a key;
     /// - [`ErrorKind::Refused`] for keys that the caller may not read, or at a store's limit of watches;
     /// - [`ErrorKind::Unavailable`] if a region has no leader within the client's deadline.
     pub async fn watch_with(
         &self,
-        range: KeyRange,
+        range: impl IntoKeyRange,
         options: WatchOptions,
     ) -> Result<Watch, ClientError> {
         if options.since.is_some() || options.previous || options.commit_order {
@@ -283,18 +273,5 @@ impl KvClient {
             return Err(ClientError::labelled(ErrorKind::InvalidInput, why));
         }
         Watch::open(self.clone(), None, range, options).await
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_prefix_ends_at_the_first_key_that_does_not_begin_with_it() {
-        let end = |start: &'static [u8]| prefix(start).end().cloned();
-        assert_eq!(end(b"a/"), Some("a0".into()));
-        assert_eq!(end(b"a\xff\xff"), Some("b".into()));
-        assert_eq!((end(b"\xff"), end(b"")), (None, None));
     }
 }

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use esker_client::txn::Page;
 use esker_client::{Transaction, TxnClient, TxnOptions};
 use esker_model::Timestamp;
 use tonic::async_trait;
@@ -15,6 +14,9 @@ use crate::error::Result;
 use crate::layout::{self, Row};
 
 const SECOND_PHASE_TIMEOUT: Duration = Duration::from_millis(5);
+
+/// The size of rows at which a page ends. It is that of the client's pages, so nothing is read ahead.
+const MAX_PAGE_BYTES: usize = 1 << 20;
 
 /// Rows to write. A content of `None` deletes the row.
 pub type Writes = BTreeMap<Bytes, Option<Bytes>>;
@@ -25,6 +27,13 @@ pub enum Scan {
     Descending,
     /// Ascending, without the contents.
     Keys,
+}
+
+/// The first rows of a range, in the order of the scan.
+pub struct Page {
+    pub pairs: Vec<Row>,
+    /// Whether the page ended at its limit or its size, so that the range may have more rows.
+    pub has_more: bool,
 }
 
 #[async_trait]
@@ -78,12 +87,20 @@ impl Storage for TxnClient {
         scan: Scan,
         limit: u32,
     ) -> Result<Page> {
-        let snapshot = self.snapshot(at);
-        Ok(match scan {
-            Scan::Ascending => snapshot.scan_page(rows.start, rows.end, limit).await?,
-            Scan::Descending => snapshot.scan_page_reverse(rows.end, rows.start, limit).await?,
-            Scan::Keys => snapshot.keys_only().scan_page(rows.start, rows.end, limit).await?,
-        })
+        let rows = self.snapshot(at).range(rows).limit(limit as usize);
+        let mut rows = match scan {
+            Scan::Ascending => rows,
+            Scan::Descending => rows.rev(),
+            Scan::Keys => rows.keys_only(),
+        };
+        let (mut pairs, mut bytes) = (Vec::new(), 0);
+        while bytes < MAX_PAGE_BYTES
+            && let Some((row, content)) = rows.next().await?
+        {
+            bytes += row.len() + content.len();
+            pairs.push((row, content));
+        }
+        Ok(Page { has_more: bytes >= MAX_PAGE_BYTES || pairs.len() == limit as usize, pairs })
     }
 
     fn for_lists(&self) -> Arc<dyn Storage> {
@@ -105,7 +122,7 @@ impl Storage for TxnClient {
     }
 
     async fn reserve(&self) -> Result<()> {
-        self.kv().split_region(layout::region_bounds().to_vec()).await?;
+        self.kv().split_region(layout::region_bounds()).await?;
         Ok(())
     }
 }

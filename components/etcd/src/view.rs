@@ -11,7 +11,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 use bytes::Bytes;
-use esker_client::txn::Page;
 use esker_model::Timestamp;
 
 use crate::error::{Error, Result};
@@ -22,7 +21,7 @@ use crate::restores::Restores;
 use crate::span::{Span, successor};
 use crate::state::State;
 use crate::state::cache::Cache;
-use crate::storage::{Scan, Storage, Writes};
+use crate::storage::{Page, Scan, Storage, Writes};
 
 /// The maximum number of rows in one read from the stores. The stores also limit the bytes of a
 /// scan's page.

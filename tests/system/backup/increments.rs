@@ -19,7 +19,7 @@ async fn a_chain_restores_to_each_commit_between_its_backups() {
     assert!(first.parent.is_none() && first.notes[0].contains("a full backup"), "{first:?}");
     let mut moments = vec![first.timestamp];
     for round in 0..2 {
-        source.kv.split_region(vec![format!("k000{}", round + 2).into()]).await.unwrap();
+        source.kv.split_region([format!("k000{}", round + 2)]).await.unwrap();
         moments.push(source.txn.put("k0001", format!("round {round}")).await.unwrap());
         moments.push(source.txn.delete(format!("k000{}", round + 1)).await.unwrap());
         let commit = source.txn.put("k0004", "large".repeat(1_000 + round)).await.unwrap();
@@ -45,12 +45,12 @@ async fn an_increment_stores_only_the_raw_pairs_that_changed() {
     source.fill(numbered("k", 500, 1_000)).await;
     let full = source.back_up(&location, false).await;
     let before = source.raw_pairs().await;
-    source.kv.split_region(vec!["k02".into()]).await.unwrap();
+    source.kv.split_region(["k02"]).await.unwrap();
     source.kv.put("k0100-raw", "changed").await.unwrap();
     source.kv.put("k0101-raw", before[&b"k0101-raw"[..]].clone()).await.unwrap();
     source.kv.put_with_ttl("k0102-raw", before[&b"k0102-raw"[..]].clone(), 3_600).await.unwrap();
-    let deleted = (198..202).map(|number| format!("k{number:04}-raw").into());
-    source.kv.batch_delete(deleted.collect()).await.unwrap();
+    let deleted = (198..202).map(|number| format!("k{number:04}-raw"));
+    source.kv.batch_delete(deleted).await.unwrap();
     source.kv.delete("k0499-raw").await.unwrap();
     source.kv.put("a", "new").await.unwrap();
 

@@ -67,7 +67,7 @@ async fn marks(site: &Site) -> usize {
 async fn a_backup_that_is_stopped_at_any_step_resumes_to_the_same_files() {
     let source = Site::start(1).await;
     source.json("config set merge-below-mib 0").await;
-    source.kv.split_region(vec!["k0003".into(), "k0006".into()]).await.unwrap();
+    source.kv.split_region(["k0003", "k0006"]).await.unwrap();
     source.fill(numbered("k", 9, 100)).await;
     source.txn.flush().await;
     let store = Arc::new(InMemory::new());

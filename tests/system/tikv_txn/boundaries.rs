@@ -333,7 +333,7 @@ async fn the_store_and_placement_split_at_more_keys_than_one_command_takes() {
     const KEYS: usize = 300;
     let small = Small::start().await;
     let keys = |prefix| (0..KEYS).map(move |number| Bytes::from(format!("{prefix}{number:04}")));
-    let parts = small.operator.kv().split_region(keys("a").collect()).await.expect("a split");
+    let parts = small.operator.kv().split_region(keys("a")).await.expect("a split");
     assert_eq!(parts.len(), KEYS + 1);
     let (header, split_keys) = (small.header(), keys("b").collect());
     let request = pdpb::SplitRegionsRequest { header, split_keys, ..Default::default() };

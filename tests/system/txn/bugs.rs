@@ -49,7 +49,7 @@ async fn tidb_10075_no_update_is_lost() -> Outcome {
         let error = ended.await.expect_err("it has read what is out of date");
         assert!(matches!(error, ClientError::Conflict { .. }) && error.is_retryable(), "{error}");
         world.client.flush().await;
-        assert_eq!(world.client.locks("", "", 10).await?, []);
+        assert_eq!(world.client.locks(.., 10).await?, []);
         assert_eq!(world.read(&keys).await, [some("old"), some("quick"), some("old")]);
     }
     world.stop().await;

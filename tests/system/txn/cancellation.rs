@@ -53,7 +53,7 @@ async fn a_commit_that_is_dropped_after_any_request_is_whole_and_leaves_no_lock(
                 for (store, request) in late {
                     world.deliver(store, request).await;
                 }
-                assert_eq!(world.client.locks("", "", 10).await?, [], "{case}");
+                assert_eq!(world.client.locks(.., 10).await?, [], "{case}");
                 let value = some(if is_decided { "new" } else { "old" });
                 assert_eq!(world.read(&keys).await, vec![value; 3], "{case}");
             }
@@ -81,7 +81,7 @@ async fn a_lock_call_that_is_dropped_in_the_queue_releases_everything_and_gets_n
     holder.rollback().await?;
     // The request is still at the store, and its turn comes now.
     tap.until(|seen| seen.in_flight == 0).await;
-    assert_eq!(world.client.locks("", "", 10).await?, []);
+    assert_eq!(world.client.locks(.., 10).await?, []);
     assert!(matches!(txn.commit().await, Err(ClientError::RolledBack { .. })));
     world.stop().await;
     Ok(())
@@ -100,7 +100,7 @@ async fn a_dropped_rollback_and_a_transaction_dropped_outside_the_runtime_leave_
             std::thread::spawn(move || drop(txn)).join().expect("no panic");
         }
         world.client.flush().await;
-        assert_eq!(world.client.locks("", "", 10).await?, []);
+        assert_eq!(world.client.locks(.., 10).await?, []);
     }
     world.stop().await;
     Ok(())

@@ -80,7 +80,7 @@ async fn the_steps_of_a_call_share_one_deadline() -> Outcome {
     let ended = txn.commit().await;
     assert!(matches!(ended, Err(ClientError::OutcomeUnknown { .. })), "{ended:?}");
     client.flush().await;
-    assert_eq!(world.client.locks("", "", 10).await?, []);
+    assert_eq!(world.client.locks(.., 10).await?, []);
     world.stop().await;
     Ok(())
 }

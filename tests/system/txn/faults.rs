@@ -113,7 +113,7 @@ async fn a_coordinator_dies_after_each_step_of_each_kind_of_commit() -> Outcome 
     }
     println!("locks of {TTL:?} held others up for at most {longest:?}");
     world.client.flush().await;
-    assert_eq!(world.client.locks("", "", 10).await?, []);
+    assert_eq!(world.client.locks(.., 10).await?, []);
     world.stop().await;
     Ok(())
 }
@@ -279,7 +279,7 @@ async fn a_store_follows_a_chain_of_primaries_for_a_client_that_cannot_decide() 
     begin(&client, options(true, false, false), &keys).await.expect("no panic")?;
     let cleanup = CheckTxnStatusRequest {
         primary_key: keys[1].clone(),
-        lock_ts: world.client.locks("", "", 1).await?[0].start_ts.0,
+        lock_ts: world.client.locks(.., 1).await?[0].start_ts.0,
         current_ts: Timestamp::MAX.0,
         rollback_if_not_exist: true,
         ..Default::default()
@@ -299,10 +299,10 @@ async fn locks_that_name_each_other_as_primary_are_resolved() -> Outcome {
         let ended = begin(&client, options(is_async, false, false), &keys).await.expect("no panic");
         let is_unknown = matches!(ended, Err(ClientError::OutcomeUnknown { .. }));
         assert!(if is_async { ended.is_ok() } else { is_unknown }, "{ended:?}");
-        let locks = world.client.locks("", "", 10).await?;
+        let locks = world.client.locks(.., 10).await?;
         assert_eq!(Vec::from_iter(locks.iter().map(|lock| lock.async_commit)), [is_async; 3]);
         world.client.resolve_locks(world.client.timestamp().await?).await?;
-        assert_eq!(world.client.locks("", "", 10).await?, []);
+        assert_eq!(world.client.locks(.., 10).await?, []);
         assert_eq!(world.read(&keys).await, vec![some("new").filter(|_| is_async); 3]);
     }
     world.stop().await;

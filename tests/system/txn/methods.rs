@@ -19,7 +19,7 @@ async fn reads_see_the_snapshot_and_own_writes_in_any_regions() -> Outcome {
     let world = World::start().await;
     // Bounds that are the form of no key, as raw clients make them.
     let bounds = [&b"c"[..], b"k/1", b"k/1\0\0\0\0\0\xfb", b"k/12345678"].map(Bytes::from_static);
-    world.client.kv().split_region(bounds.into()).await?;
+    world.client.kv().split_region(bounds).await?;
     let names = ["a", "b", "c", "c\0", "k/0", "k/1", "k/1\0", "k/1\0\0", "k/123456", "k/12345678"];
     let keys: Vec<Bytes> = names.into_iter().chain(["m", "n", "t", "z"]).map(Bytes::from).collect();
     let written = world.write(&keys, "old").await;
@@ -98,7 +98,7 @@ async fn each_kind_of_commit_makes_only_its_own_requests() -> Outcome {
         txn.commit().await?;
         client.flush().await;
         assert_eq!(tap.served(), [vec!["Prewrite"; prewrites], vec!["Commit"; commits]].concat());
-        assert_eq!(world.client.locks("", "", 10).await?, []);
+        assert_eq!(world.client.locks(.., 10).await?, []);
         assert_eq!(world.read(&keys).await, vec![Some(value); keys.len()]);
     }
     let reader = client.begin_pessimistic().await?;
@@ -131,7 +131,7 @@ async fn concurrent_transactions_share_their_second_phase_and_keep_their_timesta
     });
     let commits = futures_util::future::try_join_all(commits).await?;
     client.flush().await;
-    assert_eq!(world.client.locks("", "", 10).await?, []);
+    assert_eq!(world.client.locks(.., 10).await?, []);
     assert!(tap.served().contains(&"ResolveLock"), "no second phase was shared");
     for (keys, commit) in commits {
         assert_eq!(world.client.snapshot(commit).batch_get(keys.clone()).await?.len(), keys.len());
@@ -314,7 +314,7 @@ async fn gc_finishes_old_transactions_first_and_stops_at_a_barrier() -> Outcome 
     placement.set_gc_barrier("backup", oldest, Duration::from_secs(600)).await?;
     let held = client.gc(now).await?;
     assert!(held.safe_point <= oldest && held.held_by.is_some_and(|by| by.contains("backup")));
-    assert_eq!(client.locks("", "", 10).await?.len(), 3);
+    assert_eq!(client.locks(.., 10).await?.len(), 3);
 
     placement.delete_gc_barrier("backup").await?;
     let done = client.gc(now).await?;

@@ -19,13 +19,13 @@ async fn a_backward_range_fails_in_every_call_and_command() -> Result<(), Client
     let outcomes = [
         kv.scan("z", "a", 9).await.map(drop),
         kv.scan_reverse("a", "z", 9).await.map(drop),
-        kv.delete_range("z", "a").await,
+        kv.delete_range("z".."a").await,
         snapshot.scan("z", "a", 9).await.map(drop),
         snapshot.scan_reverse("a", "z", 9).await.map(drop),
         transaction.scan("z", "a", 9).await.map(drop),
         transaction.scan_reverse("a", "z", 9).await.map(drop),
-        client.locks("z", "a", 9).await.map(drop),
-        client.resolve_abandoned("z", "a").await.map(drop),
+        client.locks("z".."a", 9).await.map(drop),
+        client.resolve_abandoned("z".."a").await.map(drop),
     ];
     for (number, outcome) in outcomes.into_iter().enumerate() {
         assert_eq!(outcome.map_err(|it| it.kind()), Err(ErrorKind::InvalidInput), "call {number}");
@@ -64,21 +64,24 @@ async fn raw_calls_on_transactional_keys_fail_and_change_nothing() -> Result<(),
     }
 
     // The raw key lies in a region before the first transactional key.
-    kv.split_region(vec!["ab".into()]).await?;
-    let keys = vec!["aaa".into(), "acme/orders/4".into()];
+    kv.split_region(["ab"]).await?;
+    let keys = ["aaa", "acme/orders/4"];
     let refused = kv.split_region(keys).await.expect_err("the second is no raw key");
     assert_eq!(refused.kind(), ErrorKind::InvalidInput, "{refused}");
     let first = kv.region_by_key("aaa").await?.expect("a region");
     assert_ne!(first.region.range.start(), "aaa");
     kv.put("aa", "raw").await?;
     for (from, to) in [("a", "b"), ("acme/orders/6", "acme/orders/8"), ("", "")] {
-        let refused = kv.delete_range(from, to).await.expect_err("transactional keys would stay");
+        let refused = kv
+            .delete_range(esker_client::range::between(from, to))
+            .await
+            .expect_err("transactional keys would stay");
         assert_eq!(refused.kind(), ErrorKind::Refused, "{refused}");
     }
     let (status, said) = failure(&world, "kv delete-range --prefix acme/").await;
     assert!(status == 1 && said.contains("acme/orders/1"), "{said}");
     assert!(kv.get("aa").await?.is_some());
-    kv.delete_range("a", "acme/").await?;
+    kv.delete_range("a".."acme/").await?;
     assert!(kv.get("aa").await?.is_none());
     world.stop().await;
     Ok(())

@@ -71,11 +71,6 @@ async fn scans_and_batch_gets_return_everything_in_pages_of_bounded_size() -> Ou
     }
     let pages = take_pages(&tap);
     assert!(pages.iter().all(|(_, bytes)| *bytes < 2 * MIB), "{pages:?}");
-
-    let first = snapshot.scan_page("txn/", "txn0", 100).await?;
-    assert_eq!((keys(&first.pairs), first.has_more), (keys(&rows[..2]), true));
-    let last = snapshot.scan_page_reverse("txn/1", "txn/", 100).await?;
-    assert_eq!((keys(&last.pairs), last.has_more), (keys(&rows[..1]), false));
     world.stop().await;
     Ok(())
 }

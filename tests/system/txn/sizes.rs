@@ -44,7 +44,7 @@ async fn a_long_primary_counts_in_the_size_of_lock_requests_and_prewrites() -> O
     txn.lock((0..=MAX_COMMAND_BYTES / MAX_KEY_BYTES).map(|number| format!("m/{number}"))).await?;
     txn.commit().await?;
     world.client.flush().await;
-    assert_eq!(world.client.locks("", "", 1).await?, []);
+    assert_eq!(world.client.locks(.., 1).await?, []);
     world.stop().await;
     Ok(())
 }

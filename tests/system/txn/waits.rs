@@ -103,7 +103,7 @@ async fn heartbeats_keep_the_locks_of_a_slow_transaction() -> Outcome {
     optimistic.put(keys[1].clone(), "other").await?;
     let lost = optimistic.commit().await;
     assert!(matches!(lost, Err(ClientError::Conflict { .. })), "{lost:?}");
-    assert_eq!(world.client.resolve_abandoned("", "").await?.alive, 3);
+    assert_eq!(world.client.resolve_abandoned(..).await?.alive, 3);
     slow.put(keys[2].clone(), "slow").await?;
     slow.commit().await?;
     assert_eq!(world.read(&keys).await, [None, None, some("slow")]);
@@ -119,7 +119,7 @@ async fn a_transaction_that_ends_in_any_way_holds_nothing() -> Outcome {
         let mut txn = client.begin_pessimistic().await?;
         txn.lock(keys.clone()).await?;
         let locked: Vec<Bytes> =
-            client.locks("", "", 2).await?.into_iter().map(|lock| lock.key).collect();
+            client.locks(.., 2).await?.into_iter().map(|lock| lock.key).collect();
         assert_eq!(locked, keys[..2]);
         if is_dropped {
             drop(txn);
@@ -127,7 +127,7 @@ async fn a_transaction_that_ends_in_any_way_holds_nothing() -> Outcome {
         } else {
             txn.rollback().await?;
         }
-        assert_eq!(client.locks("", "", 10).await?, []);
+        assert_eq!(client.locks(.., 10).await?, []);
     }
     // It never hears that it has the lock, and does not go on with another primary (tidb#42937).
     let (deaf, tap) = world.tapped(Duration::from_secs(1), |request| match request.name() {
@@ -141,7 +141,7 @@ async fn a_transaction_that_ends_in_any_way_holds_nothing() -> Outcome {
     assert!(matches!(txn.put("m/k", "new").await, Err(ClientError::RolledBack { .. })));
     assert!(matches!(txn.commit().await, Err(ClientError::RolledBack { .. })));
     deaf.flush().await;
-    assert_eq!(client.locks("", "", 10).await?, []);
+    assert_eq!(client.locks(.., 10).await?, []);
     world.stop().await;
     Ok(())
 }

@@ -49,7 +49,7 @@ async fn kill(cluster: &mut Cluster) {
 
 async fn write_round(cluster: &Cluster, written: &mut u32) {
     for first in (*written..*written + ROUND_PAIRS).step_by(BATCH_PAIRS as usize) {
-        let pairs = (first..first + BATCH_PAIRS).map(pair).collect();
+        let pairs = (first..first + BATCH_PAIRS).map(pair);
         cluster.operator.kv().batch_put(pairs).await.expect("a write");
     }
     *written += ROUND_PAIRS;

@@ -60,7 +60,7 @@ async fn it_prints_raw_changes_at_once_and_ends_on_a_signal() {
         Process::spawn(ESKER, &["watch", "--raw", "--placement", cluster.placement_address()]);
     assert_eq!(watch.line_after("existing").await.trim(), "a  1");
     watch.line_after("synced").await;
-    client.delete_range("a", "b").await.unwrap();
+    client.delete_range("a".."b").await.unwrap();
     assert_eq!(watch.line_after("delete-range").await.trim(), "a  b");
     assert_eq!(watch.end_by("INT").await, Some(0));
     cluster.stop().await;

@@ -67,7 +67,7 @@ async fn watches_beyond_a_connections_limit_are_refused_and_the_others_go_on() {
 async fn watched_regions_stay_quiescent_while_they_are_resolved() {
     let cluster = start(3).await;
     let client = cluster.txn_client().await.unwrap();
-    client.kv().split_region(vec!["m".into()]).await.unwrap();
+    client.kv().split_region(["m"]).await.unwrap();
     let _raw = client.kv().watch(KeyRange::all()).await.unwrap();
     let options = watch::WatchOptions::new().commit_order(true);
     let mut watch = client.watch_with(KeyRange::all(), options).await.unwrap();
@@ -214,7 +214,7 @@ async fn a_tenant_watches_its_own_keys_and_no_others() {
     for key in ["a/1", "b/1"] {
         owner.delete(key).await.unwrap();
     }
-    owner.kv().delete_range("0", "z").await.unwrap();
+    owner.kv().delete_range("0".."z").await.unwrap();
     assert_eq!(next(&mut raw).await, Event::Synced);
     assert_eq!(next(&mut raw).await, Event::RangeDeleted(watch::prefix("a/")));
     cluster.stop().await;

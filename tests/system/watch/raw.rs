@@ -68,7 +68,7 @@ async fn the_present_state_comes_first_and_then_every_kind_of_change() {
         client.put_with_ttl("k/c", "brief", 1).await.unwrap();
         assert!(next_change(&mut watch).await.expires_at.is_some());
         expect(&mut watch, ChangeKind::Expire, "k/c", None).await;
-        client.delete_range("a", "z").await.unwrap();
+        client.delete_range("a".."z").await.unwrap();
         assert_eq!(next(&mut watch).await, Event::RangeDeleted(range("k/", "k0")));
     }
     cluster.stop().await;
@@ -83,7 +83,7 @@ async fn splits_and_merges_on_one_leader_make_no_gap() {
     let mut watch = client.watch_with(range("a", "z"), options).await.unwrap();
     for round in 0..2 {
         if round == 0 {
-            client.split_region(vec!["m".into()]).await.unwrap();
+            client.split_region(["m"]).await.unwrap();
         } else {
             merge(cluster.placement(), "a".into(), "n".into()).await;
         }

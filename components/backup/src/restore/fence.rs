@@ -8,7 +8,6 @@ use esker_client::ErrorKind;
 use esker_client::bulk::{Metadata, Space, keyspace_range};
 use esker_common::text::display_key;
 use esker_model::KeyRange;
-use esker_rpc::convert::end_key;
 use esker_rpc::ownership::{DEFAULT_KEYSPACE_ID, Owner};
 use esker_rpc::proto::keyspacepb::{Claim, KeyspaceMeta};
 
@@ -44,7 +43,7 @@ pub(super) async fn raise(session: &Session, target: &Target, source: &str) -> R
 /// commit it.
 async fn check_unlocked(session: &Session, target: &Target) -> Result<()> {
     for (_, range) in fenced_ranges(target).into_iter().filter(|(space, _)| *space == Space::Txn) {
-        let locks = session.client.txn().resolve_abandoned(range.start().clone(), end_key(&range));
+        let locks = session.client.txn().resolve_abandoned(range.clone());
         if locks.await?.alive > 0 {
             let message = "a transaction is writing to the keys that are to be restored: stop its \
                            client, and restore into empty keys";

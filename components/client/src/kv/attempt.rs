@@ -49,7 +49,7 @@ impl KvClient {
     ) -> Result<(Arc<Route>, R::Response), ClientError> {
         let mut write_state = WriteState::default();
         let asked = self
-            .call_region_with_state(at, &R::routing_key(key), key, make, &mut write_state)
+            .call_region_with_state(at, &self.routing_key::<R>(key), key, make, &mut write_state)
             .await;
         // A lost step of a transaction is not reported as `OutcomeUnknown`. Only the transaction
         // decides whether its outcome is unknown.
@@ -105,7 +105,7 @@ impl KvClient {
         &self,
         key: &Bytes,
     ) -> Result<Arc<Route>, ClientError> {
-        let routing_key = R::routing_key(key);
+        let routing_key = self.routing_key::<R>(key);
         let mut attempts = self.attempts(R::CALL, key.clone());
         loop {
             match attempts.with_lookup_deadline(self.route(&routing_key)).await {

@@ -166,7 +166,7 @@ impl KvClient {
                 parts.extend(self.partition::<T, R>(items, write_state, key, size).await?);
             } else {
                 let part = Part { items: items.clone(), write_state: write_state.clone() };
-                parts.push((self.route(&R::routing_key(key(&items[0]))).await?, part));
+                parts.push((self.route(&self.routing_key::<R>(key(&items[0]))).await?, part));
             }
         }
         parts.extend(self.partition::<T, R>(left, &WriteState::default(), key, size).await?);
@@ -188,7 +188,7 @@ impl KvClient {
         let mut parts: Vec<(Arc<Route>, Part<T>)> = Vec::new();
         let mut bytes = 0;
         for item in items {
-            let (routing_key, item_size) = (R::routing_key(key(item)), size(item));
+            let (routing_key, item_size) = (self.routing_key::<R>(key(item)), size(item));
             if let Some((route, part)) = parts.last_mut()
                 && route.contains(&routing_key)
                 && bytes + item_size <= R::MAX_BYTES

@@ -12,10 +12,11 @@ use parking_lot::Mutex;
 use super::cache::Route;
 use super::dedup::{WriteState, unknown};
 use super::lookup::At;
-use super::page::{MAX_PAGE_BYTES, is_last_page, unread_keys};
+use super::page::{MAX_PAGE_BYTES, unread_keys};
 use super::request::RegionRequest;
-use super::{Failure, FanOut, KvClient, check_range};
+use super::{Failure, FanOut, KvClient};
 use crate::error::ClientError;
+use crate::range::{IntoKeyRange, owned};
 
 /// The most pairs that a scan fetches in one request.
 pub(crate) const MAX_SCAN_PAGE: u32 = 1024;
@@ -46,8 +47,8 @@ pub enum KeyTtl {
 impl KvClient {
     /// A key's value; `None` if there is none. Sees every write that was acknowledged before. A
     /// value may be empty.
-    pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<Bytes>, ClientError> {
-        let key = key.into();
+    pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Bytes>, ClientError> {
+        let key = owned(key);
         let make = |_: &Route| RawGetRequest { key: key.clone(), ..Default::default() };
         let (_, response) = self.call_region_at(At::Key, &key, make).await?;
         Ok((!response.not_found).then_some(response.value))
@@ -56,8 +57,8 @@ impl KvClient {
     /// Writes a value that never expires, replacing any value that the key has.
     pub async fn put(
         &self,
-        key: impl Into<Bytes>,
-        value: impl Into<Bytes>,
+        key: impl AsRef<[u8]>,
+        value: impl AsRef<[u8]>,
     ) -> Result<(), ClientError> {
         self.put_with_ttl(key, value, 0).await
     }
@@ -66,11 +67,11 @@ impl KvClient {
     /// takes the request, and is rounded up to a whole second.
     pub async fn put_with_ttl(
         &self,
-        key: impl Into<Bytes>,
-        value: impl Into<Bytes>,
+        key: impl AsRef<[u8]>,
+        value: impl AsRef<[u8]>,
         ttl: u64,
     ) -> Result<(), ClientError> {
-        let (key, value) = (key.into(), value.into());
+        let (key, value) = (owned(key), owned(value));
         let make = |_: &Route| RawPutRequest {
             key: key.clone(),
             value: value.clone(),
@@ -81,15 +82,15 @@ impl KvClient {
     }
 
     /// Removes a key, whether it exists or not.
-    pub async fn delete(&self, key: impl Into<Bytes>) -> Result<(), ClientError> {
-        let key = key.into();
+    pub async fn delete(&self, key: impl AsRef<[u8]>) -> Result<(), ClientError> {
+        let key = owned(key);
         let request = RawDeleteRequest { key: key.clone(), ..Default::default() };
         self.call_region(&key, request).await.map(|_| ())
     }
 
     /// The remaining time to live of a key.
-    pub async fn get_ttl(&self, key: impl Into<Bytes>) -> Result<KeyTtl, ClientError> {
-        let key = key.into();
+    pub async fn get_ttl(&self, key: impl AsRef<[u8]>) -> Result<KeyTtl, ClientError> {
+        let key = owned(key);
         let request = RawGetKeyTtlRequest { key: key.clone(), ..Default::default() };
         let response = self.call_region(&key, request).await?;
         Ok(match response {
@@ -134,9 +135,9 @@ impl KvClient {
     /// ```
     pub async fn compare_and_swap(
         &self,
-        key: impl Into<Bytes>,
+        key: impl AsRef<[u8]>,
         expected: Option<Bytes>,
-        value: impl Into<Bytes>,
+        value: impl AsRef<[u8]>,
     ) -> Result<Swap, ClientError> {
         self.compare_and_swap_with_ttl(key, expected, value, 0).await
     }
@@ -146,15 +147,15 @@ impl KvClient {
     /// is.
     pub async fn compare_and_swap_with_ttl(
         &self,
-        key: impl Into<Bytes>,
+        key: impl AsRef<[u8]>,
         expected: Option<Bytes>,
-        value: impl Into<Bytes>,
+        value: impl AsRef<[u8]>,
         ttl: u64,
     ) -> Result<Swap, ClientError> {
-        let key = key.into();
+        let key = owned(key);
         let request = RawCasRequest {
             key: key.clone(),
-            value: value.into(),
+            value: owned(value),
             previous_not_exist: expected.is_none(),
             previous_value: expected.unwrap_or_default(),
             ttl,
@@ -167,7 +168,11 @@ impl KvClient {
 
     /// The pairs of the keys that exist, in key order and without duplicates. The read is atomic
     /// only if the keys lie in one region and the result is smaller than 1 MiB.
-    pub async fn batch_get(&self, keys: Vec<Bytes>) -> Result<Vec<Pair>, ClientError> {
+    pub async fn batch_get(
+        &self,
+        keys: impl IntoIterator<Item = impl AsRef<[u8]>>,
+    ) -> Result<Vec<Pair>, ClientError> {
+        let keys = keys.into_iter().map(owned).collect();
         self.operation().run(self.get_pages(keys)).await
     }
 
@@ -196,7 +201,12 @@ impl KvClient {
     /// only within a region, and only up to what fits in one request. So
     /// [`ClientError::OutcomeUnknown`] may also mean that some pairs were written. Any other error
     /// means that none was.
-    pub async fn batch_put(&self, mut pairs: Vec<Pair>) -> Result<(), ClientError> {
+    pub async fn batch_put(
+        &self,
+        pairs: impl IntoIterator<Item = (impl AsRef<[u8]>, impl AsRef<[u8]>)>,
+    ) -> Result<(), ClientError> {
+        let mut pairs: Vec<Pair> =
+            pairs.into_iter().map(|(key, value)| (owned(key), owned(value))).collect();
         // The parts of a batch are sent concurrently, so keep only the last value of each key.
         pairs.reverse();
         pairs.sort_by(|a, b| a.0.cmp(&b.0));
@@ -218,7 +228,11 @@ impl KvClient {
 
     /// Removes keys, whether they exist or not. As atomic as [`batch_put`](Self::batch_put), and
     /// with the same meaning of its errors.
-    pub async fn batch_delete(&self, keys: Vec<Bytes>) -> Result<(), ClientError> {
+    pub async fn batch_delete(
+        &self,
+        keys: impl IntoIterator<Item = impl AsRef<[u8]>>,
+    ) -> Result<(), ClientError> {
+        let keys = keys.into_iter().map(owned).collect();
         self.by_region(
             keys,
             |key| key,
@@ -228,126 +242,14 @@ impl KvClient {
         .await
     }
 
-    /// Up to `limit` pairs in key order, from `start` up to `end` (exclusive; empty means the last
-    /// key). An empty `start` means the first key. The result holds all pairs in memory: to
-    /// continue after `limit` pairs, begin at the last key with a zero byte appended.
-    ///
-    /// The client fetches the pairs in pages. Each page is a consistent view of its region, but
-    /// different pages are read at different moments.
-    pub async fn scan(
-        &self,
-        start: impl Into<Bytes>,
-        end: impl Into<Bytes>,
-        limit: u32,
-    ) -> Result<Vec<Pair>, ClientError> {
-        self.operation().run(self.scan_up(start.into(), end.into(), limit)).await
-    }
-
-    async fn scan_up(
-        &self,
-        mut cursor: Bytes,
-        end: Bytes,
-        limit: u32,
-    ) -> Result<Vec<Pair>, ClientError> {
-        check_range(&cursor, &end)?;
-        let mut pairs = Vec::new();
-        while (pairs.len() as u32) < limit && (end.is_empty() || cursor < end) {
-            let wanted = (limit - pairs.len() as u32).min(self.scan_page);
-            let request = |route: &Route| RawScanRequest {
-                start_key: cursor.clone(),
-                end_key: lower_end(&end, &end_key(&route.region.range)),
-                limit: wanted,
-                max_bytes: MAX_PAGE_BYTES,
-                ..Default::default()
-            };
-            let (route, response) = self.call_region_at(At::Key, &cursor, request).await?;
-            let region_done = is_last_page(&response.kvs, wanted);
-            let last = response.kvs.last().map(|pair| pair.key.clone());
-            let found = response.kvs;
-            bug!(
-                ScanSkipsFirstKeyOfPage,
-                found = found.into_iter().skip(pairs.len().min(1)).collect()
-            );
-            pairs.extend(found.into_iter().map(|pair| (pair.key, pair.value)));
-            cursor = match last {
-                _ if region_done => match route.region.range.end() {
-                    Some(end) => {
-                        bug!(ScanSkipsBoundaryKey, end = &after(end));
-                        end.clone()
-                    }
-                    None => break,
-                },
-                Some(last) => after(&last),
-                None => break,
-            };
-        }
-        pairs.truncate(limit as usize);
-        Ok(pairs)
-    }
-
-    /// Up to `limit` pairs in descending order, from below `start` (exclusive; empty means the last
-    /// key) down to `end` (inclusive). To continue after `limit` pairs, begin at the last key,
-    /// which is not returned again. Otherwise as [`scan`](Self::scan).
-    pub async fn scan_reverse(
-        &self,
-        start: impl Into<Bytes>,
-        end: impl Into<Bytes>,
-        limit: u32,
-    ) -> Result<Vec<Pair>, ClientError> {
-        self.operation().run(self.scan_down(start.into(), end.into(), limit)).await
-    }
-
-    async fn scan_down(
-        &self,
-        mut cursor: Bytes,
-        end: Bytes,
-        limit: u32,
-    ) -> Result<Vec<Pair>, ClientError> {
-        check_range(&end, &cursor)?;
-        let mut pairs = Vec::new();
-        while (pairs.len() as u32) < limit && (cursor.is_empty() || cursor > end) {
-            let wanted = (limit - pairs.len() as u32).min(self.scan_page);
-            let request = |route: &Route| {
-                let lowest = end.clone().max(route.region.range.start().clone());
-                bug!(ReverseScanSkipsBoundaryKey, lowest = after(&lowest));
-                RawScanRequest {
-                    start_key: cursor.clone(),
-                    end_key: lowest,
-                    limit: wanted,
-                    max_bytes: MAX_PAGE_BYTES,
-                    reverse: true,
-                    ..Default::default()
-                }
-            };
-            let (route, response) = self.call_region_at(At::Below, &cursor, request).await?;
-            let region_done = is_last_page(&response.kvs, wanted);
-            let last = response.kvs.last().map(|pair| pair.key.clone());
-            pairs.extend(response.kvs.into_iter().map(|pair| (pair.key, pair.value)));
-            cursor = match last {
-                _ if region_done => route.region.range.start().clone(),
-                Some(last) => last,
-                None => break,
-            };
-            // An empty cursor would mean the last key again.
-            if cursor.is_empty() {
-                break;
-            }
-        }
-        pairs.truncate(limit as usize);
-        Ok(pairs)
-    }
-
-    /// Removes every key from `start` up to `end` (exclusive; empty means the last), one region
-    /// after another. Each region's part is atomic. After [`ClientError::OutcomeUnknown`] a part
-    /// may be gone. It is safe to repeat as long as no other client writes into the range.
+    /// Removes every key of a range, one region after another. Each region's part is atomic. After
+    /// [`ClientError::OutcomeUnknown`] a part may be gone. It is safe to repeat as long as no other
+    /// client writes into the range.
     ///
     /// It fails, and removes nothing, if the range runs backwards or holds transactional keys.
-    pub async fn delete_range(
-        &self,
-        start: impl Into<Bytes>,
-        end: impl Into<Bytes>,
-    ) -> Result<(), ClientError> {
-        self.operation().run(self.delete_by_region(start.into(), end.into())).await
+    pub async fn delete_range(&self, range: impl IntoKeyRange) -> Result<(), ClientError> {
+        let Some(range) = range.into_key_range()? else { return Ok(()) };
+        self.operation().run(self.delete_by_region(range.start().clone(), end_key(&range))).await
     }
 
     async fn delete_by_region(&self, mut cursor: Bytes, end: Bytes) -> Result<(), ClientError> {
@@ -362,7 +264,10 @@ impl KvClient {
                 let (version, part_end) = &mut *part.lock();
                 if route.region.epoch.version >= *version {
                     *version = route.region.epoch.version;
-                    *part_end = lower_end(part_end, &end_key(&route.region.range));
+                    let region_end = route.region.range.end();
+                    let region_end = region_end
+                        .and_then(|end| self.first_key_from::<RawDeleteRangeRequest>(end));
+                    *part_end = lower_end(part_end, &region_end.unwrap_or_default());
                 }
                 let (start_key, end_key) = (cursor.clone(), part_end.clone());
                 RawDeleteRangeRequest { start_key, end_key, ..Default::default() }
@@ -390,7 +295,11 @@ impl KvClient {
     /// keys, and a store refuses them among transactional keys: use
     /// [`TxnClient::split_region`](crate::TxnClient::split_region) there.
     /// [`AdminClient::split_region`](crate::AdminClient::split_region) splits one region by its id.
-    pub async fn split_region(&self, keys: Vec<Bytes>) -> Result<Vec<Region>, ClientError> {
+    pub async fn split_region(
+        &self,
+        keys: impl IntoIterator<Item = impl AsRef<[u8]>>,
+    ) -> Result<Vec<Region>, ClientError> {
+        let keys = keys.into_iter().map(owned).collect();
         self.operation().run(self.split_by_region(keys)).await
     }
 

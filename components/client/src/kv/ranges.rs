@@ -11,22 +11,10 @@ use esker_rpc::proto::kvrpcpb::{RawDeleteRangeRequest, ScanRequest, SplitRegionR
 use super::{At, KvClient, Route};
 use crate::error::{ClientError, ErrorKind};
 use crate::placement::RegionInfo;
+use crate::range::{owned, prefix};
 
 /// The length of the prefix that a key and its encoded form have in common.
 const UNENCODED_BYTES: usize = 8;
-
-/// Checks that a range does not run backwards. An empty `upper` is no bound, and equal bounds hold no key.
-pub(crate) fn check_range(lower: &Bytes, upper: &Bytes) -> Result<(), ClientError> {
-    if upper.is_empty() || lower <= upper {
-        return Ok(());
-    }
-    let why = format!(
-        "the range's lower bound {} is above its upper bound {}: exchange them",
-        display_key(lower),
-        display_key(upper)
-    );
-    Err(ClientError::labelled(ErrorKind::InvalidInput, why))
-}
 
 impl KvClient {
     /// The region that holds a raw key. [`TxnClient::region_by_key`](crate::TxnClient::region_by_key) finds that of
@@ -37,9 +25,9 @@ impl KvClient {
     /// those of [`PlacementClient::region_by_key`](crate::PlacementClient::region_by_key).
     pub async fn region_by_key(
         &self,
-        key: impl Into<Bytes>,
+        key: impl AsRef<[u8]>,
     ) -> Result<Option<RegionInfo>, ClientError> {
-        let key = key.into();
+        let key = owned(key);
         let found = self.placement().region_by_key(key.clone()).await?;
         if found.as_ref().is_some_and(|it| !it.region.contains(&encode(&key))) {
             self.check_raw_key(&key).await?;
@@ -57,7 +45,7 @@ impl KvClient {
         if is_encoded(key) || key[..] >= KEYS_TOP[..] {
             return Ok(());
         }
-        let near = crate::watch::prefix(key.slice(..key.len().min(UNENCODED_BYTES)));
+        let near = prefix(&key[..key.len().min(UNENCODED_BYTES)]);
         let (start, end) = (near.start().clone(), end_key(&near));
         let Some(other) = self.first_txn_key(start.clone(), &end).await? else { return Ok(()) };
         if !self.scan(start, end, 1).await?.is_empty() {
@@ -102,7 +90,6 @@ impl KvClient {
         start: &Bytes,
         end: &Bytes,
     ) -> Result<(), ClientError> {
-        check_range(start, end)?;
         let route = self.locate::<RawDeleteRangeRequest>(start).await?;
         let holds = |end: &[u8]| route.region.range.contains_below(Some(end));
         if !end.is_empty() && holds(end) && route.contains(&encode(start)) && holds(&encode(end)) {
@@ -111,7 +98,8 @@ impl KvClient {
         let Some(key) = self.first_txn_key(start.clone(), end).await? else { return Ok(()) };
         let why = format!(
             "the range holds key {}, which belongs to transactions, so nothing was deleted: delete \
-             such keys in a transaction, or name a range without them",
+             such keys with `esker txn delete-range` or `Transaction::delete_range`, or name a range \
+             without them",
             display_key(&key)
         );
         Err(ClientError::labelled(ErrorKind::Refused, why))

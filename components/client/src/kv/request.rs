@@ -1,10 +1,6 @@
-//! The trait of requests to one region: their names, their routing keys and whether they may be
+//! The trait of requests to one region: their names, the form of their keys and whether they may be
 //! retried.
 
-use std::borrow::Cow;
-
-use bytes::Bytes;
-use esker_model::memcomparable;
 use esker_rpc::proto::bulkpb::{
     ExportRequest, ExportResponse, IngestRequest, IngestResponse, RawExportRequest,
     RawExportResponse, RawIngestRequest, RawIngestResponse,
@@ -37,6 +33,15 @@ pub(crate) enum Effect {
     Step,
 }
 
+/// The keys that a request names.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Form {
+    Raw,
+    Transactional,
+    /// Keys as they are stored, whatever the client's keyspace.
+    Stored,
+}
+
 /// A request for one region, as the client makes it.
 pub(crate) trait RegionRequest: Procedure + Message + Clone {
     /// The request's name in errors and logs.
@@ -51,10 +56,8 @@ pub(crate) trait RegionRequest: Procedure + Message + Clone {
     /// The bytes of other responses on the same link that an attempt's timeout allows for.
     const RESPONSE_BYTES: usize = 0;
 
-    /// The form of a key that is compared with the bounds of regions.
-    fn routing_key(key: &Bytes) -> Cow<'_, Bytes> {
-        Cow::Borrowed(key)
-    }
+    /// The form of its keys, which decides how they are routed.
+    const FORM: Form = Form::Raw;
 
     /// The request's context, to which each attempt adds the region.
     fn context(&mut self) -> &mut Option<Context>;
@@ -81,7 +84,7 @@ fn first_pair_error(pairs: &[KvPair]) -> String {
 macro_rules! region_request {
     (
         $request:ident -> $response:ident, $call:literal, $effect:ident, $error_message:expr
-        $(, applied $applied:expr)? $(; routing_key $routing_key:path)? $(=> max_bytes $max:expr)?
+        $(, applied $applied:expr)? $(; form $form:ident)? $(=> max_bytes $max:expr)?
         $(=> response_bytes $response_bytes:expr)?
     ) => {
         impl RegionRequest for $request {
@@ -89,10 +92,7 @@ macro_rules! region_request {
             const EFFECT: Effect = Effect::$effect;
             $(const MAX_BYTES: usize = $max;)?
             $(const RESPONSE_BYTES: usize = $response_bytes;)?
-
-            $(fn routing_key(key: &Bytes) -> Cow<'_, Bytes> {
-                Cow::Owned($routing_key(key))
-            })?
+            $(const FORM: Form = Form::$form;)?
 
             fn context(&mut self) -> &mut Option<Context> {
                 &mut self.context
@@ -137,17 +137,17 @@ write!(RawBatchDeleteRequest -> RawBatchDeleteResponse, "batch delete");
 write!(RawDeleteRangeRequest -> RawDeleteRangeResponse, "delete range");
 region_request!(
     RawIngestRequest -> RawIngestResponse, "ingest", Write, |r| r.error.clone(),
-    applied |r| r.applied_index => max_bytes MAX_INGEST_BYTES
+    applied |r| r.applied_index; form Stored => max_bytes MAX_INGEST_BYTES
 );
 region_request!(
-    RawExportRequest -> RawExportResponse, "export", Read, |r| r.error.clone()
-    => response_bytes EXPORT_BYTES_IN_FLIGHT
+    RawExportRequest -> RawExportResponse, "export", Read, |r| r.error.clone();
+    form Stored => response_bytes EXPORT_BYTES_IN_FLIGHT
 );
 region_request!(RawCasRequest -> RawCasResponse, "compare and swap", Swap, |r| r.error.clone());
 // Splitting again at a key that is a boundary already changes nothing.
 region_request!(SplitRegionRequest -> SplitRegionResponse, "split", Idempotent, |r| {
     r.errors.first().map(|error| format!("{error:?}")).unwrap_or_default()
-});
+}; form Stored);
 
 /// Implements the trait for a transaction's request. The transaction handles the errors of its keys
 /// itself.
@@ -157,7 +157,7 @@ macro_rules! transactional {
     };
     ($request:ident -> $response:ident, $call:literal, $effect:ident, $error_message:expr) => {
         region_request!(
-            $request -> $response, $call, $effect, $error_message; routing_key memcomparable::encode
+            $request -> $response, $call, $effect, $error_message; form Transactional
         );
     };
 }
@@ -179,9 +179,9 @@ transactional!(CheckSecondaryLocksRequest -> CheckSecondaryLocksResponse, "lock 
 transactional!(ResolveLockRequest -> ResolveLockResponse, "lock resolution", Step);
 region_request!(
     ExportRequest -> ExportResponse, "export", Read, |r| r.error.clone();
-    routing_key memcomparable::encode => response_bytes EXPORT_BYTES_IN_FLIGHT
+    form Transactional => response_bytes EXPORT_BYTES_IN_FLIGHT
 );
 region_request!(
     IngestRequest -> IngestResponse, "ingest", Step, |r| r.error.clone();
-    routing_key memcomparable::encode => max_bytes MAX_INGEST_BYTES
+    form Transactional => max_bytes MAX_INGEST_BYTES
 );

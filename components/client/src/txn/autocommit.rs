@@ -10,6 +10,7 @@ use esker_model::Timestamp;
 
 use super::{Transaction, TxnClient, TxnOptions};
 use crate::error::ClientError;
+use crate::range::owned;
 
 impl TxnClient {
     /// Writes one key in a transaction of its own. Returns and fails as [`Transaction::commit`]
@@ -19,15 +20,15 @@ impl TxnClient {
     /// if one transaction keeps the key for the default [`lock_wait`](TxnOptions::lock_wait).
     pub async fn put(
         &self,
-        key: impl Into<Bytes>,
-        value: impl Into<Bytes>,
+        key: impl AsRef<[u8]>,
+        value: impl AsRef<[u8]>,
     ) -> Result<Timestamp, ClientError> {
-        self.kv.operation().run(self.autocommit(key.into(), Some(value.into()))).await
+        self.kv.operation().run(self.autocommit(owned(key), Some(owned(value)))).await
     }
 
     /// Removes one key in a transaction of its own, as [`put`](Self::put) writes one.
-    pub async fn delete(&self, key: impl Into<Bytes>) -> Result<Timestamp, ClientError> {
-        self.kv.operation().run(self.autocommit(key.into(), None)).await
+    pub async fn delete(&self, key: impl AsRef<[u8]>) -> Result<Timestamp, ClientError> {
+        self.kv.operation().run(self.autocommit(owned(key), None)).await
     }
 
     async fn autocommit(&self, key: Bytes, value: Option<Bytes>) -> Result<Timestamp, ClientError> {

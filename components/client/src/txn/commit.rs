@@ -106,7 +106,7 @@ impl TxnClient {
         let fitting = writes.iter().take_while(|(key, value)| {
             bytes += prewrite_size(key, value.as_ref().map_or(0, Bytes::len), first);
             bytes <= PrewriteRequest::MAX_BYTES
-                && route.contains(&PrewriteRequest::routing_key(key))
+                && route.contains(&self.kv.routing_key::<PrewriteRequest>(key))
         });
         Ok(fitting.count().max(1))
     }

@@ -2,16 +2,13 @@
 //! serves, so snapshots are not reported to placement: the caller holds garbage collection back.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
-use esker_model::{Timestamp, memcomparable};
-use esker_rpc::proto::kvrpcpb::{RawGetKeyTtlRequest, RawGetKeyTtlResponse, RawScanRequest};
+use esker_model::Timestamp;
 
 use super::TxnClient;
-use super::cursor::ScanCursor;
 use super::gc::holds::Holds;
-use crate::kv::{At, KeyTtl, KvClient, Pair, Route, WriteState};
+use crate::kv::{KeyTtl, KvClient, Pair};
 use crate::{ClientError, PlacementClient};
 
 /// The source of `esker import --from-tikv`. Keys carry their keyspace's prefix.
@@ -45,42 +42,11 @@ impl ForeignReader {
         to: Bytes,
         limit: u32,
     ) -> Result<Vec<Pair>, ClientError> {
-        let kv = &self.0.kv;
-        if kv.keyspace.is_none() {
-            return kv.scan(from, to, limit).await;
-        }
-        // In API v2 raw keys are routed as transactional keys are.
-        let mut scan = ScanCursor::new(from, to, false);
-        loop {
-            let request = || RawScanRequest {
-                start_key: scan.cursor.clone(),
-                end_key: scan.end.clone(),
-                limit,
-                ..Default::default()
-            };
-            let Some((route, response)) = scan.next_page(kv, request).await? else {
-                return Ok(Vec::new());
-            };
-            if !response.kvs.is_empty() {
-                return Ok(response.kvs.into_iter().map(|pair| (pair.key, pair.value)).collect());
-            }
-            scan.pass_region(&route);
-        }
+        self.0.kv.scan(from, to, limit).await
     }
 
     /// The remaining time to live of a raw key. Do not call this on a TiKV that has TTL disabled.
     pub async fn ttl(&self, key: Bytes) -> Result<KeyTtl, ClientError> {
-        let kv = &self.0.kv;
-        if kv.keyspace.is_none() {
-            return kv.get_ttl(key).await;
-        }
-        let (routing_key, mut state) = (memcomparable::encode(&key), WriteState::default());
-        let request = |_: &Route| RawGetKeyTtlRequest { key: key.clone(), ..Default::default() };
-        let asked = kv.call_region_with_state(At::Key, &routing_key, &key, request, &mut state);
-        Ok(match asked.await?.1 {
-            RawGetKeyTtlResponse { not_found: true, .. } => KeyTtl::NotFound,
-            RawGetKeyTtlResponse { ttl: 0, .. } => KeyTtl::Never,
-            RawGetKeyTtlResponse { ttl, .. } => KeyTtl::Left(Duration::from_secs(ttl)),
-        })
+        self.0.kv.get_ttl(key).await
     }
 }

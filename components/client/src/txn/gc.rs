@@ -8,16 +8,16 @@ pub(super) mod holds;
 
 use std::time::Duration;
 
-use bytes::Bytes;
-use esker_model::Timestamp;
+use esker_model::{KeyRange, Timestamp};
 use esker_rpc::proto::kvrpcpb::Requester;
 use tokio::time::{sleep, timeout};
 
 use super::TxnClient;
-use super::cursor::ScanCursor;
 use super::inspect::MAX_LOCKS_PER_PAGE;
 use super::resolve::{Purpose, Resolved, TxnStatus};
 use crate::error::ClientError;
+use crate::kv::Cursor;
+use crate::range::IntoKeyRange;
 
 /// How often [`TxnClient::gc`] asks whether its safe point is published.
 const PUBLICATION_POLL: Duration = Duration::from_millis(200);
@@ -96,7 +96,7 @@ impl TxnClient {
         up_to: Timestamp,
         evict_before: Timestamp,
     ) -> Result<Option<Timestamp>, ClientError> {
-        let mut scan = ScanCursor::new(Bytes::new(), Bytes::new(), false);
+        let mut scan = Cursor::new(KeyRange::all(), false);
         let mut oldest_live = None;
         while let Some(locks) = self.next_locks(&mut scan, up_to, MAX_LOCKS_PER_PAGE).await? {
             let (overdue, recent) =
@@ -117,25 +117,24 @@ impl TxnClient {
     /// Ends every transaction that began at `up_to` or before and has a lock, in all regions and keyspaces. Those
     /// that have not committed are rolled back, *also if they are alive*. It needs the right to move the safe point.
     pub async fn resolve_locks(&self, up_to: Timestamp) -> Result<Resolved, ClientError> {
-        let all = ScanCursor::new(Bytes::new(), Bytes::new(), false);
+        let all = Cursor::new(KeyRange::all(), false);
         self.clone().on_behalf_of(Requester::Maintenance).sweep(all, up_to, Purpose::Evict).await
     }
 
-    /// Resolves the locks from `from` up to `to` (exclusive; empty means the last key), as a writer
-    /// that met them would. The locks of live transactions stay.
+    /// Resolves the locks of a range, as a writer that met them would. The
+    /// locks of live transactions stay.
     #[doc(hidden)]
     pub async fn resolve_abandoned(
         &self,
-        from: impl Into<Bytes>,
-        to: impl Into<Bytes>,
+        range: impl IntoKeyRange,
     ) -> Result<Resolved, ClientError> {
-        let scan = ScanCursor::checked(from.into(), to.into(), false)?;
+        let scan = Cursor::new(range.into_key_range()?, false);
         self.sweep(scan, self.timestamp().await?, Purpose::Write).await
     }
 
     async fn sweep(
         &self,
-        mut scan: ScanCursor,
+        mut scan: Cursor,
         up_to: Timestamp,
         purpose: Purpose,
     ) -> Result<Resolved, ClientError> {

@@ -4,14 +4,15 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use esker_model::Timestamp;
+use esker_model::{KeyRange, Timestamp};
+use esker_rpc::convert::end_key;
 use esker_rpc::proto::kvrpcpb::{LockInfo, MvccGetByKeyRequest, Op, ScanLockRequest};
 
-use super::cursor::ScanCursor;
 use super::resolve::LockWaiter;
 use super::{TxnClient, failure};
 use crate::error::ClientError;
-use crate::kv::RegionRequest;
+use crate::kv::{Cursor, RegionRequest, Route};
+use crate::range::{IntoKeyRange, owned};
 
 /// The most locks that one request fetches.
 pub(super) const MAX_LOCKS_PER_PAGE: u32 = 1024;
@@ -85,19 +86,18 @@ pub struct History {
 
 #[doc(hidden)]
 impl TxnClient {
-    /// Up to `limit` locks in key order, from `from` up to `to` (exclusive; empty means the last
-    /// key), of transactions that began before this call. None is resolved.
+    /// Up to `limit` locks of a range in key order, of
+    /// transactions that began before this call. None is resolved.
     pub async fn locks(
         &self,
-        from: impl Into<Bytes>,
-        to: impl Into<Bytes>,
+        range: impl IntoKeyRange,
         limit: u32,
     ) -> Result<Vec<Lock>, ClientError> {
-        let scan = ScanCursor::checked(from.into(), to.into(), false)?;
+        let scan = Cursor::new(range.into_key_range()?, false);
         self.kv.operation().run(self.list_locks(scan, limit)).await
     }
 
-    async fn list_locks(&self, mut scan: ScanCursor, limit: u32) -> Result<Vec<Lock>, ClientError> {
+    async fn list_locks(&self, mut scan: Cursor, limit: u32) -> Result<Vec<Lock>, ClientError> {
         let now = self.timestamp().await?;
         let mut locks = Vec::new();
         while (locks.len() as u32) < limit {
@@ -116,8 +116,8 @@ impl TxnClient {
     }
 
     /// The lock and every version of a key that garbage collection has left.
-    pub async fn history(&self, key: impl Into<Bytes>) -> Result<History, ClientError> {
-        let key = key.into();
+    pub async fn history(&self, key: impl AsRef<[u8]>) -> Result<History, ClientError> {
+        let key = owned(key);
         let request = MvccGetByKeyRequest { key: key.clone(), context: None };
         let info = self.kv.call_region(&key, request).await?.info.unwrap_or_default();
         let lock = info.lock.map(|lock| Lock {
@@ -147,16 +147,16 @@ impl TxnClient {
     /// range.
     pub(super) async fn next_locks(
         &self,
-        scan: &mut ScanCursor,
+        scan: &mut Cursor,
         up_to: Timestamp,
         mut limit: u32,
     ) -> Result<Option<Vec<LockInfo>>, ClientError> {
         let mut waiter = LockWaiter::new(&self.kv, self.kv.deadline);
         loop {
-            let request = || ScanLockRequest {
+            let request = |left: &KeyRange, _: &Route| ScanLockRequest {
                 max_version: up_to.0,
-                start_key: scan.cursor.clone(),
-                end_key: scan.end.clone(),
+                start_key: left.start().clone(),
+                end_key: end_key(left),
                 limit,
                 context: None,
             };
@@ -171,13 +171,13 @@ impl TxnClient {
                     None if limit > 1 && error.abort.contains("ask for fewer keys") => {
                         limit = limit.div_ceil(8);
                     }
-                    None => return Err(failure(ScanLockRequest::CALL, &scan.cursor, *error)),
+                    None => return Err(failure(ScanLockRequest::CALL, scan.start(), *error)),
                 }
                 continue;
             }
             match response.locks.last() {
                 Some(last) if response.locks.len() as u32 >= limit => scan.pass_key(&last.key),
-                _ => scan.pass_region(&route),
+                _ => scan.pass_region::<ScanLockRequest>(&self.kv, &route),
             }
             return Ok(Some(response.locks));
         }

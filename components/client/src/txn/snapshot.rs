@@ -8,17 +8,21 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
-use esker_model::Timestamp;
+use esker_model::{KeyRange, Timestamp};
 use esker_rpc::proto::kvrpcpb::{
     BatchGetRequest, Context, GetRequest, IsolationLevel, KeyError, LockInfo, ScanRequest,
 };
+use tonic::async_trait;
 
-use super::cursor::ScanCursor;
 use super::gc::holds::Hold;
 use super::resolve::{LockWaiter, Purpose, TxnStatus};
 use super::{TxnClient, failure};
 use crate::error::ClientError;
-use crate::kv::{At, MAX_PAGE_BYTES, Pair, RegionRequest, Route, is_last_page, unread_keys};
+use crate::kv::{
+    At, Cursor, MAX_PAGE_BYTES, Pair, RegionRequest, Route, is_last_page, scan_bounds, unread_keys,
+};
+use crate::range::{IntoKeyRange, between, owned};
+use crate::scan::{Page, PageRequest, Scan, Source};
 
 /// The most resolved transactions that one read reports to the stores, and the most bytes of their
 /// primary keys. At either limit the list starts over.
@@ -28,15 +32,6 @@ const MAX_PRIMARY_BYTES: usize = 1 << 20;
 /// A stale read whose timestamp is this old by the local clock assumes that placement has passed
 /// it.
 const MIN_STALE_AGE: Duration = Duration::from_secs(1);
-
-/// The first pairs of a range: see [`Snapshot::scan_page`].
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Page {
-    /// In the order of the scan.
-    pub pairs: Vec<Pair>,
-    /// Whether the page ended at its limit or its size, so that the range may have more pairs.
-    pub has_more: bool,
-}
 
 /// A consistent view of all transactional keys at one timestamp. Cheap to clone.
 ///
@@ -53,8 +48,9 @@ pub struct Snapshot {
     at: Timestamp,
     stale: bool,
     on_followers: bool,
-    keys_only: bool,
     isolation: IsolationLevel,
+    /// The start and the primary key of a transaction whose locks all reads pass.
+    ignored: Option<Arc<(u64, Bytes)>>,
     _hold: Arc<Hold>,
 }
 
@@ -66,8 +62,8 @@ impl Snapshot {
             at,
             stale: false,
             on_followers: false,
-            keys_only: false,
             isolation: IsolationLevel::Si,
+            ignored: None,
             _hold,
         }
     }
@@ -92,12 +88,6 @@ impl Snapshot {
         Snapshot { on_followers: true, ..self }
     }
 
-    /// Makes scans return empty values, which saves reading and sending them.
-    #[must_use]
-    pub fn keys_only(self) -> Self {
-        Snapshot { keys_only: true, ..self }
-    }
-
     /// Makes reads ignore all locks, so that they never wait. They may then see part of a
     /// transaction, and may miss one whose commit has returned but whose second phase is still in
     /// flight.
@@ -106,9 +96,14 @@ impl Snapshot {
         Snapshot { isolation: IsolationLevel::Rc, ..self }
     }
 
+    /// Makes reads pass the locks of one transaction, which is the caller's own.
+    pub(super) fn ignoring(self, start: Timestamp, primary: Bytes) -> Self {
+        Snapshot { ignored: Some(Arc::new((start.0, primary))), ..self }
+    }
+
     /// A key's value; `None` if there is none. A value may be empty.
-    pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<Bytes>, ClientError> {
-        self.client.kv.operation().run(self.read_key(key.into())).await
+    pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Bytes>, ClientError> {
+        self.client.kv.operation().run(self.read_key(owned(key))).await
     }
 
     async fn read_key(&self, key: Bytes) -> Result<Option<Bytes>, ClientError> {
@@ -133,9 +128,9 @@ impl Snapshot {
     /// The pairs of the keys that exist, in key order and without duplicates.
     pub async fn batch_get(
         &self,
-        keys: impl IntoIterator<Item = impl Into<Bytes>>,
+        keys: impl IntoIterator<Item = impl AsRef<[u8]>>,
     ) -> Result<Vec<Pair>, ClientError> {
-        let keys = keys.into_iter().map(Into::into).collect();
+        let keys = keys.into_iter().map(owned).collect();
         self.client.kv.operation().run(self.read_keys(keys)).await
     }
 
@@ -180,58 +175,34 @@ impl Snapshot {
         Ok(pairs)
     }
 
-    /// Up to `limit` pairs in key order, from `from` up to `to` (exclusive; empty means the last
-    /// key). To continue after `limit` pairs, begin at the last key with a zero byte appended.
+    /// The pairs of a range, as a stream. It keeps the snapshot alive.
+    pub fn range(&self, range: impl IntoKeyRange) -> Scan {
+        Scan::new(&self.client.kv, range, self.pages())
+    }
+
+    /// Short for `range(from..to).limit(limit).to_vec()`, except that an empty `to` is no bound.
     pub async fn scan(
         &self,
-        from: impl Into<Bytes>,
-        to: impl Into<Bytes>,
+        from: impl AsRef<[u8]>,
+        to: impl AsRef<[u8]>,
         limit: u32,
     ) -> Result<Vec<Pair>, ClientError> {
-        self.scan_with(&mut ScanCursor::checked(from.into(), to.into(), false)?, limit).await
+        self.range(between(from, to)).limit(limit as usize).to_vec().await
     }
 
-    /// Up to `limit` pairs in descending order, from below `from` (exclusive; empty means the last
-    /// key) down to `to` (inclusive), as [`KvClient::scan_reverse`](crate::KvClient::scan_reverse).
+    /// As [`scan`](Self::scan), from below `from` down to `to`.
     pub async fn scan_reverse(
         &self,
-        from: impl Into<Bytes>,
-        to: impl Into<Bytes>,
+        from: impl AsRef<[u8]>,
+        to: impl AsRef<[u8]>,
         limit: u32,
     ) -> Result<Vec<Pair>, ClientError> {
-        self.scan_with(&mut ScanCursor::checked(from.into(), to.into(), true)?, limit).await
+        self.range(between(to, from)).rev().limit(limit as usize).to_vec().await
     }
 
-    /// As [`scan`](Self::scan), but it also ends once the pairs have reached about 1 MiB. So a caller
-    /// can walk a range of any values in bounded memory.
-    pub async fn scan_page(
-        &self,
-        from: impl Into<Bytes>,
-        to: impl Into<Bytes>,
-        limit: u32,
-    ) -> Result<Page, ClientError> {
-        let mut scan = ScanCursor::checked(from.into(), to.into(), false)?;
-        self.client
-            .kv
-            .operation()
-            .run(self.read_range(&mut scan, limit, MAX_PAGE_BYTES as usize))
-            .await
-    }
-
-    /// As [`scan_page`](Self::scan_page), in the order and with the bounds of
-    /// [`scan_reverse`](Self::scan_reverse).
-    pub async fn scan_page_reverse(
-        &self,
-        from: impl Into<Bytes>,
-        to: impl Into<Bytes>,
-        limit: u32,
-    ) -> Result<Page, ClientError> {
-        let mut scan = ScanCursor::checked(from.into(), to.into(), true)?;
-        self.client
-            .kv
-            .operation()
-            .run(self.read_range(&mut scan, limit, MAX_PAGE_BYTES as usize))
-            .await
+    /// The source of one scan's pages.
+    pub(crate) fn pages(&self) -> Pages {
+        Pages { snapshot: self.clone(), known: KnownTxns::default() }
     }
 
     async fn sync_with_oracle(&self) -> Result<(), ClientError> {
@@ -243,79 +214,81 @@ impl Snapshot {
         }
         Ok(())
     }
+}
 
-    /// Reads up to `limit` pairs, and leaves the cursor after them.
-    pub(super) async fn scan_with(
-        &self,
-        scan: &mut ScanCursor,
-        limit: u32,
-    ) -> Result<Vec<Pair>, ClientError> {
-        let page = self.client.kv.operation().run(self.read_range(scan, limit, usize::MAX));
-        Ok(page.await?.pairs)
-    }
+/// The pages of one scan of a snapshot.
+pub(crate) struct Pages {
+    snapshot: Snapshot,
+    /// Kept between pages, because a large transaction has locks in many of them.
+    known: KnownTxns,
+}
 
-    async fn read_range(
-        &self,
-        scan: &mut ScanCursor,
-        limit: u32,
-        max_bytes: usize,
-    ) -> Result<Page, ClientError> {
-        let kv = &self.client.kv;
-        let (mut pairs, mut bytes) = (Vec::<Pair>::new(), 0);
-        self.sync_with_oracle().await?;
-        let mut read = Read::new(self, ScanRequest::CALL);
-        while (pairs.len() as u32) < limit && bytes < max_bytes {
-            let wanted = (limit - pairs.len() as u32).min(kv.scan_page);
-            let request = || ScanRequest {
-                context: Some(read.context()),
-                start_key: scan.cursor.clone(),
-                end_key: scan.end.clone(),
-                reverse: scan.reverse,
-                limit: wanted,
-                max_bytes: MAX_PAGE_BYTES,
-                key_only: self.keys_only,
-                version: self.at.0,
-                ..Default::default()
+#[async_trait]
+impl Source for Pages {
+    async fn read(&mut self, request: PageRequest) -> Result<Page, ClientError> {
+        let PageRequest { range, reverse, limit, keys_only } = request;
+        let (snapshot, kv) = (&self.snapshot, &self.snapshot.client.kv);
+        snapshot.sync_with_oracle().await?;
+        let mut read = Read::new(snapshot, ScanRequest::CALL);
+        read.known = std::mem::take(&mut self.known);
+        let (mut cursor, mut pairs) = (Cursor::new(range, reverse), Vec::<Pair>::new());
+        while pairs.is_empty() {
+            let make = |left: &KeyRange, _: &Route| {
+                let (start_key, end_key) = scan_bounds(left, reverse);
+                ScanRequest {
+                    context: Some(read.context()),
+                    start_key,
+                    end_key,
+                    reverse,
+                    limit,
+                    max_bytes: MAX_PAGE_BYTES,
+                    key_only: keys_only,
+                    version: snapshot.at.0,
+                    ..Default::default()
+                }
             };
-            let Some((route, response)) = scan.next_page(kv, request).await? else {
-                return Ok(Page { pairs, has_more: false });
-            };
-            let (before, is_last) = (pairs.len(), is_last_page(&response.pairs, wanted));
+            let Some((route, response)) = cursor.next_page(kv, make).await? else { break };
+            let is_last = is_last_page(&response.pairs, limit);
             if let Some(error) = response.error {
-                read.note_lock(&scan.cursor, *error)?;
+                read.note_lock(cursor.start(), *error)?;
             }
             pairs.reserve(response.pairs.len());
             for pair in response.pairs {
                 match pair.error {
-                    Some(error) => _ = read.note_lock(&scan.cursor, *error)?,
+                    Some(error) => _ = read.note_lock(cursor.start(), *error)?,
                     // Pairs after a lock are dropped, and read again together with the locked key.
                     None if read.locks.is_empty() => pairs.push((pair.key, pair.value)),
                     None => {}
                 }
             }
-            bytes +=
-                pairs[before..].iter().map(|(key, value)| key.len() + value.len()).sum::<usize>();
             if is_last && read.locks.is_empty() {
-                scan.pass_region(&route);
+                cursor.pass_region::<ScanRequest>(kv, &route);
                 read.waiter = None;
-            } else if let Some((last, _)) = pairs[before..].last() {
-                scan.pass_key(last);
-                read.waiter = None;
+            } else if let Some((last, _)) = pairs.last() {
+                // The caller may stop before a lock, so only the page that begins there waits for it.
+                cursor.pass_key(last);
+            } else {
+                read.resolve_pending_locks().await?;
             }
-            read.resolve_pending_locks().await?;
         }
-        Ok(Page { pairs, has_more: true })
+        self.known = read.known;
+        Ok(Page { pairs, rest: cursor.left })
     }
+}
+
+/// The transactions that a read may ignore, and those that it must see. Each is identified by its
+/// start timestamp and its primary key, because a tenant can copy another's timestamp.
+#[derive(Default)]
+struct KnownTxns {
+    unseen: Vec<(u64, Bytes)>,
+    seen: Vec<(u64, Bytes)>,
 }
 
 /// One read, and the locks that block it.
 struct Read<'a> {
     snapshot: &'a Snapshot,
     call: &'static str,
-    /// The transactions that the read may ignore, and those that it must see. Each is identified by
-    /// its start timestamp and its primary key, because a tenant can copy another's timestamp.
-    unseen: Vec<(u64, Bytes)>,
-    seen: Vec<(u64, Bytes)>,
+    known: KnownTxns,
     locks: Vec<LockInfo>,
     /// Created when the read meets its first lock.
     waiter: Option<LockWaiter>,
@@ -323,18 +296,20 @@ struct Read<'a> {
 
 impl<'a> Read<'a> {
     fn new(snapshot: &'a Snapshot, call: &'static str) -> Self {
-        let (unseen, seen, locks) = Default::default();
-        Read { snapshot, call, unseen, seen, locks, waiter: None }
+        let (known, locks) = Default::default();
+        Read { snapshot, call, known, locks, waiter: None }
     }
 
     fn context(&self) -> Context {
+        let KnownTxns { unseen, seen } = &self.known;
+        let unseen = || self.snapshot.ignored.as_deref().into_iter().chain(unseen);
         Context {
             stale_read: self.snapshot.stale,
             replica_read: self.snapshot.on_followers,
             isolation_level: self.snapshot.isolation.into(),
-            resolved_locks: self.unseen.iter().map(|(start_ts, _)| *start_ts).collect(),
-            committed_locks: self.seen.iter().map(|(start_ts, _)| *start_ts).collect(),
-            lock_primaries: self.unseen.iter().chain(&self.seen).map(|it| it.1.clone()).collect(),
+            resolved_locks: unseen().map(|(start_ts, _)| *start_ts).collect(),
+            committed_locks: seen.iter().map(|(start_ts, _)| *start_ts).collect(),
+            lock_primaries: unseen().chain(seen).map(|it| it.1.clone()).collect(),
             ..Default::default()
         }
     }
@@ -360,7 +335,7 @@ impl<'a> Read<'a> {
         let Snapshot { client, at, .. } = self.snapshot;
         let waiter =
             self.waiter.get_or_insert_with(|| LockWaiter::new(&client.kv, client.kv.deadline));
-        let (unseen, seen) = (&mut self.unseen, &mut self.seen);
+        let KnownTxns { unseen, seen } = &mut self.known;
         let bytes: usize = unseen.iter().chain(&*seen).map(|(_, primary)| primary.len()).sum();
         if unseen.len() + seen.len() >= MAX_RESOLVED_TXNS || bytes >= MAX_PRIMARY_BYTES {
             unseen.clear();

@@ -1,12 +1,12 @@
 //! Watches of transactional keys: where they begin, and the locks that hold them back.
 //! [`crate::watch`] has the rest.
 
-use esker_model::KeyRange;
 use esker_rpc::proto::kvrpcpb::LockInfo;
 
 use super::TxnClient;
 use super::resolve::Purpose;
 use crate::error::{ClientError, ErrorKind};
+use crate::range::IntoKeyRange;
 use crate::watch::{Watch, WatchOptions};
 
 impl TxnClient {
@@ -14,7 +14,7 @@ impl TxnClient {
     ///
     /// # Errors
     /// As [`watch_with`](Self::watch_with).
-    pub async fn watch(&self, range: KeyRange) -> Result<Watch, ClientError> {
+    pub async fn watch(&self, range: impl IntoKeyRange) -> Result<Watch, ClientError> {
         self.watch_with(range, WatchOptions::new()).await
     }
 
@@ -22,13 +22,14 @@ impl TxnClient {
     /// values. Automatic garbage collection does not pass the watch's last resolved timestamp.
     ///
     /// # Errors
-    /// - [`ErrorKind::InvalidInput`] for a timestamp in the future, or a bound that is longer than a key;
+    /// - [`ErrorKind::InvalidInput`] for a timestamp in the future, a backward or empty range, or a bound
+    ///   that is longer than a key;
     /// - [`ErrorKind::Refused`] for a timestamp below the safe point, for keys that the caller may not
     ///   read, or at a store's limit of watches;
     /// - [`ErrorKind::Unavailable`] if a region has no leader within the client's deadline.
     pub async fn watch_with(
         &self,
-        range: KeyRange,
+        range: impl IntoKeyRange,
         options: WatchOptions,
     ) -> Result<Watch, ClientError> {
         let now = self.timestamp().await?;

@@ -34,7 +34,8 @@ use super::span::{Span, Stage};
 use super::{Event, WatchOptions};
 use crate::error::{ClientError, ErrorKind, waited_since};
 use crate::kv::{FeedError, KvClient, Route};
-use crate::txn::{Page, Snapshot, TxnClient};
+use crate::scan::Page;
+use crate::txn::{Snapshot, TxnClient};
 
 /// The most concurrent region lookups of one watch.
 const MAX_CONCURRENT_LOOKUPS: usize = 16;

@@ -113,11 +113,11 @@ async fn batches_are_split_by_region_and_reassembled() {
     asked.reverse();
     asked.push("missing".into());
     assert_eq!(client.batch_get(asked).await.expect("read"), six());
-    client.batch_delete(vec!["a".into(), "z".into()]).await.expect("removed");
+    client.batch_delete(["a", "z"]).await.expect("removed");
     assert_eq!(client.batch_get(keys(&six())).await.expect("read"), six()[1..5]);
     client.batch_put(vec![pair("a", "old"), pair("a", "new")]).await.expect("written");
     assert_eq!(cluster.world.value("a").as_deref(), Some(&b"new"[..]), "the later one counts");
-    client.batch_put(Vec::new()).await.expect("nothing to do");
+    client.batch_put(Vec::<(Bytes, Bytes)>::new()).await.expect("nothing to do");
 }
 
 #[tokio::test]
@@ -155,18 +155,18 @@ async fn scans_cross_regions_in_both_directions_and_stop_where_they_are_told() {
 async fn a_range_is_deleted_in_every_region_that_it_touches() {
     let cluster = Cluster::start().await;
     cluster.client.batch_put(six()).await.expect("written");
-    cluster.client.delete_range("e", "u").await.expect("removed");
+    cluster.client.delete_range("e".."u").await.expect("removed");
     let left = cluster.client.scan("", "", 100).await.expect("read");
     assert_eq!(keys(&left), ["a", "u", "z"]);
-    cluster.client.delete_range("b", "").await.expect("removed");
+    cluster.client.delete_range("b"..).await.expect("removed");
     assert_eq!(keys(&cluster.client.scan("", "", 100).await.expect("read")), ["a"]);
 }
 
 #[tokio::test]
 async fn regions_are_split_at_the_keys_given_and_at_none_twice() {
     let cluster = Cluster::start().await;
-    let keys = vec!["b".into(), "c".into(), "d".into(), "x".into(), "".into()];
-    let regions = cluster.client.split_region(keys.clone()).await.expect("split");
+    let keys = ["b", "c", "d", "x", ""];
+    let regions = cluster.client.split_region(keys).await.expect("split");
     let starts: Vec<Bytes> = regions.iter().map(|region| region.range.start().clone()).collect();
     assert_eq!(starts, ["", "b", "c", "t", "x"]);
     assert_eq!(cluster.client.split_region(keys).await.expect("nothing to do"), []);
@@ -178,7 +178,7 @@ async fn a_region_is_split_again_where_it_was_merged() {
     let cluster = Cluster::start().await;
     cluster.client.get("u").await.expect("read");
     cluster.world.merge("t");
-    let regions = cluster.client.split_region(vec!["t".into()]).await.expect("split");
+    let regions = cluster.client.split_region(["t"]).await.expect("split");
     assert_eq!(regions.last().map(|region| region.range.start().clone()), Some("t".into()));
 }
 
@@ -435,7 +435,7 @@ async fn requests_to_a_region_led_here_are_function_calls() {
     assert_eq!(client.scan("", "", 100).await.expect("read"), six());
     assert!(client.compare_and_swap("q", None, "1").await.expect("answered").swapped);
     assert_eq!(client.get_ttl("q").await.expect("answered"), KeyTtl::Never);
-    assert_eq!(client.split_region(vec!["f".into()]).await.expect("split").len(), 2);
+    assert_eq!(client.split_region(["f"]).await.expect("split").len(), 2);
     assert_eq!(client.get("a").await.expect("read").as_deref(), Some(&b"1"[..]));
 }
 
@@ -569,7 +569,7 @@ async fn a_range_deletion_that_is_repeated_after_a_merge_leaves_no_key() {
     let mut acted = cluster.world.acted.subscribe();
     let before = *acted.borrow_and_update();
     let client = cluster.client.clone();
-    let deleting = tokio::spawn(async move { client.delete_range("a", "").await });
+    let deleting = tokio::spawn(async move { client.delete_range("a"..).await });
     soon("the store acts", acted.wait_for(|now| *now > before)).await.expect("alive");
     cluster.world.merge("d");
     cluster.world.mute.send_replace(false);
@@ -677,9 +677,9 @@ async fn a_deadline_returns_outcome_unknown_only_after_an_ambiguous_attempt() {
             ("put", Box::pin(client.put("a", "2"))),
             ("delete", Box::pin(client.delete("a"))),
             ("batch put", Box::pin(client.batch_put(pairs()))),
-            ("batch delete", Box::pin(client.batch_delete(vec!["a".into()]))),
-            ("delete range", Box::pin(client.delete_range("a", "b"))),
-            ("split", Box::pin(async { client.split_region(vec!["b".into()]).await.map(|_| ()) })),
+            ("batch delete", Box::pin(client.batch_delete(["a"]))),
+            ("delete range", Box::pin(client.delete_range("a".."b"))),
+            ("split", Box::pin(async { client.split_region(["b"]).await.map(|_| ()) })),
         ];
         for (name, call) in calls {
             fail(50, unknown);
@@ -712,8 +712,8 @@ async fn no_operation_waits_for_a_silent_placement_longer_than_its_deadline() {
         ("scan", Box::pin(async { client.scan_reverse("f", "a", 9).await.map(|_| ()) })),
         ("batch get", Box::pin(async { client.batch_get(keys(&six())).await.map(|_| ()) })),
         ("batch put", Box::pin(client.batch_put(six()))),
-        ("delete range", Box::pin(client.delete_range("a", "f"))),
-        ("split", Box::pin(async { client.split_region(vec!["b".into()]).await.map(|_| ()) })),
+        ("delete range", Box::pin(client.delete_range("a".."f"))),
+        ("split", Box::pin(async { client.split_region(["b"]).await.map(|_| ()) })),
     ];
     for (name, call) in calls {
         let started = Instant::now();
@@ -740,7 +740,7 @@ async fn a_batch_of_many_regions_ends_at_the_deadline_when_their_store_is_silent
     let client = KvClient::new(placement.connect().await, NO_LOCAL);
     let pairs: Vec<Pair> = keys.into_iter().map(|key| pair(key, "1")).collect();
     client.batch_put(pairs.clone()).await.expect("written, and the regions are known");
-    let keys = pairs.iter().map(|(key, _)| key.clone()).collect();
+    let keys = pairs.iter().map(|(key, _)| key);
     assert_eq!(client.batch_get(keys).await.expect("read"), pairs);
     world.mute.send_replace(true);
     let client = client.with_deadline(Duration::from_millis(500));
@@ -765,8 +765,8 @@ async fn a_write_that_may_have_happened_ends_as_unknown_when_its_region_is_not_f
         ("put", Box::pin(client.put("a", "2"))),
         ("delete", Box::pin(client.delete("e"))),
         ("batch put", Box::pin(client.batch_put(vec![pair("k", "2")]))),
-        ("delete range", Box::pin(client.delete_range("n", "o"))),
-        ("split", Box::pin(async { client.split_region(vec!["v".into()]).await.map(|_| ()) })),
+        ("delete range", Box::pin(client.delete_range("n".."o"))),
+        ("split", Box::pin(async { client.split_region(["v"]).await.map(|_| ()) })),
     ];
     for (name, call) in calls {
         let undetermined_result = Some(UndeterminedResult { message: "lost track".into() });
@@ -797,8 +797,8 @@ async fn a_region_that_does_not_hold_the_key_is_not_asked_and_its_lookup_is_repe
     let calls: [(&str, futures_util::future::BoxFuture<'_, Result<(), ClientError>>); 4] = [
         ("get", Box::pin(async { client.get("k").await.map(|_| ()) })),
         ("batch put", Box::pin(client.batch_put(vec![pair("k", "1")]))),
-        ("delete range", Box::pin(client.delete_range("i", "l"))),
-        ("split", Box::pin(async { client.split_region(vec!["k".into()]).await.map(|_| ()) })),
+        ("delete range", Box::pin(client.delete_range("i".."l"))),
+        ("split", Box::pin(async { client.split_region(["k"]).await.map(|_| ()) })),
     ];
     for (name, call) in calls {
         let before = cluster.placement.regions_asked();
@@ -841,13 +841,13 @@ async fn a_partly_deleted_range_returns_outcome_unknown() {
     // The first region does its part, the second refuses.
     cluster.world.serve_next();
     cluster.world.fail_next(refused());
-    let error = cluster.client.delete_range("", "").await.expect_err("a part was refused");
+    let error = cluster.client.delete_range(..).await.expect_err("a part was refused");
     assert!(matches!(error, ClientError::OutcomeUnknown { .. }), "{error}");
     assert_eq!(cluster.world.value("a"), None);
     assert!(cluster.world.value("z").is_some());
     // If the first region refuses, the call fails with the refusal itself.
     cluster.world.fail_next(refused());
-    let error = cluster.client.delete_range("", "").await.expect_err("refused");
+    let error = cluster.client.delete_range(..).await.expect_err("refused");
     assert!(matches!(error, ClientError::TooLarge { .. }), "{error}");
 }
 

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use esker_client::txn::Page;
 use esker_model::Timestamp;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
@@ -15,7 +14,7 @@ use tonic::async_trait;
 
 use crate::error::{Error, Result};
 use crate::layout::Row;
-use crate::storage::{Commit, Scan, Storage, Writes};
+use crate::storage::{Commit, Page, Scan, Storage, Writes};
 
 /// What happens to the next commit.
 pub enum Fault {

@@ -10,7 +10,6 @@ use esker_client::{ClientError, KvClient, PlacementClient, TxnClient};
 use esker_model::{StoreId, Timestamp};
 use esker_placement::{LockResolver, StoreLink};
 use esker_rpc::channel::Dialer;
-use esker_rpc::convert::end_key;
 use esker_rpc::proto::kvrpcpb::Requester;
 use esker_rpc::proto::ownershippb::{SetOwnershipRequest, SetOwnershipResponse};
 use esker_rpc::service::{Caller, Procedure, StoreService};
@@ -104,7 +103,7 @@ impl StoreLink for ClientLink {
             // Check locks before keys. A lock that disappears between the two checks has either
             // become a key or been rolled back.
             let range = keyspace_range(id, Space::Txn);
-            let locks = client.txn().resolve_abandoned(range.start().clone(), end_key(&range));
+            let locks = client.txn().resolve_abandoned(range.clone());
             if locks.await?.alive > 0 {
                 return Ok(true);
             }

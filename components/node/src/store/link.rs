@@ -82,8 +82,8 @@ impl Cluster for ClusterLink {
     }
 
     fn resolve_abandoned(&self, key: bytes::Bytes) -> ClusterFuture<'_, ()> {
-        let (client, after) = (TxnClient::new(self.0.clone()), [&key[..], &[0]].concat());
-        request_future(async move { client.resolve_abandoned(key, after).await.map(drop) })
+        let client = TxnClient::new(self.0.clone());
+        request_future(async move { client.resolve_abandoned(&key..=&key).await.map(drop) })
     }
 
     fn ownership(&self, claims_default: bool) -> ClusterFuture<'_, GetOwnershipResponse> {

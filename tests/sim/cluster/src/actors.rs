@@ -342,7 +342,7 @@ impl Client<'_> {
         tokio::time::sleep(Duration::from_millis(self.rng.random_range(500..2_500))).await;
         let (start, end) = self.bounds();
         let ticket = self.history().begin_range(&start, &end, Operation::Write(None));
-        let response = self.client.delete_range(start.clone(), end.clone()).await;
+        let response = self.client.delete_range(esker_client::range::between(&start, &end)).await;
         self.trace_write(&format!("delete [{}, {})", text(&start), text(&end)), &response);
         let is_done = match outcome(&response) {
             Outcome::Done => Some(true),

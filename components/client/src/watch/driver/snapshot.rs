@@ -2,14 +2,12 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
-use esker_rpc::convert::end_key;
+use esker_model::KeyRange;
 use tokio::time::sleep;
 
 use super::{Done, Driver};
 use crate::error::ErrorKind;
-use crate::kv::after;
-use crate::txn::Page;
+use crate::scan::{Page, PageRequest, Source};
 use crate::watch::{Change, ChangeKind, Event};
 
 const MAX_PAGE_PAIRS: u32 = 512;
@@ -19,18 +17,19 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 impl Driver {
     pub(super) fn begin_snapshot(&mut self) {
-        self.read_page(self.range.start().clone());
+        self.read_page(self.range.clone());
     }
 
-    fn read_page(&mut self, from: Bytes) {
+    fn read_page(&mut self, range: KeyRange) {
         let Some((_, snapshot)) = &self.txn else { return };
-        let (snapshot, to) = (snapshot.clone(), end_key(&self.range));
+        let mut pages = snapshot.pages();
         let limit = self.kv.scan_page.min(MAX_PAGE_PAIRS);
         // A failure of the first page fails the call that opens the watch. Later pages are retried.
-        let waits = from != self.range.start();
+        let waits = range != self.range;
+        let request = PageRequest { range, reverse: false, limit, keys_only: false };
         self.tasks.spawn(async move {
             loop {
-                let error = match snapshot.scan_page(from.clone(), to.clone(), limit).await {
+                let error = match pages.read(request.clone()).await {
                     Ok(page) => return Done::SnapshotRead(Ok(page)),
                     Err(error) => error,
                 };
@@ -46,7 +45,6 @@ impl Driver {
 
     pub(super) fn deliver_page(&mut self, page: Page) {
         let at = self.delivery.resolved;
-        let next = page.pairs.last().filter(|_| page.has_more).map(|(last, _)| after(last));
         self.events.extend(page.pairs.into_iter().map(|(key, value)| {
             Event::Change(Change {
                 kind: ChangeKind::Existing,
@@ -58,8 +56,8 @@ impl Driver {
                 expires_at: None,
             })
         }));
-        match next {
-            Some(from) => self.read_page(from),
+        match page.rest {
+            Some(rest) => self.read_page(rest),
             None => {
                 self.events.push_back(Event::Resolved(at));
                 self.subscribe_all();

@@ -75,7 +75,7 @@ fn an_epoch_error_corrects_the_clients_region_cache() {
             while old.put("k", "1").await.is_err() {
                 sleep(PAUSE).await;
             }
-            while client().split_region(vec!["g".into()]).await.is_err() {
+            while client().split_region(["g"]).await.is_err() {
                 sleep(PAUSE).await;
             }
             old.put("k", "2").await.expect("the client learns of the split");
