@@ -62,7 +62,8 @@ pub static CATALOG: &[Family] = &[
     summary("esker_client_batch_requests", "Requests in each batch that Esker's client sent."),
     counter("esker_client_region_errors_total", "Region errors that Esker's client received."),
     // Transactions.
-    counter("esker_txn_conflicts_total", "Write conflicts between transactions."),
+    counter("esker_txn_conflicts_total", "Conflicts between transactions."),
+    counter("esker_txn_exact_commits_total", "Prewrites that asked for an exact commit timestamp."),
     counter("esker_txn_lock_waits_total", "Requests that waited for a lock."),
     counter("esker_txn_volatile_locks_total", "Pessimistic locks that were taken in memory only."),
     counter("esker_txn_deadlocks_total", "Deadlocks that were ended."),

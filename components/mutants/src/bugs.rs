@@ -230,4 +230,12 @@ bugs! {
     ResumeWatchWithoutScan,
     /// An export passes over locks, and so misses commits whose second phase is not done.
     ExportPastLocks,
+    /// A validation checks the keys that were read, and not the ranges.
+    ValidateWithoutRanges,
+    /// A validation passes over locks that may commit before its timestamp.
+    ValidatePastLocks,
+    /// Reads leave no mark in the timestamp cache, so a commit can be granted a timestamp below them.
+    SkipTimestampCache,
+    /// A one-phase commit that moves to a later timestamp ignores the validation there.
+    MoveCommitWithoutValidation,
 }

@@ -262,6 +262,9 @@ impl Storage {
             Request::Prewrite(request) => {
                 large_reply!(Prewrite, commands::prewrite::prewrite(&self, request, caller))
             }
+            Request::Validate(request) => {
+                large_reply!(Validate, txn::reads::validate::validate(&self, request, caller))
+            }
             Request::Commit(request) => reply!(Commit, commands::commit::commit(&self, &request)),
             Request::BatchRollback(request) => {
                 reply!(BatchRollback, commands::rollback::batch_rollback(&self, request))
@@ -322,7 +325,7 @@ impl Storage {
             Request::SetOwnership(request) => {
                 reply!(SetOwnership, ownership::set_ownership(&self, request))
             }
-            Request::GetHealthFeedback(_) | Request::Validate(_) => return None,
+            Request::GetHealthFeedback(_) => return None,
         })
     }
 }

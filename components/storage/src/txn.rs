@@ -14,6 +14,7 @@
 //! | `commands` | requests that write: one file each, which opens with a table of cases |
 //! | `reads` | requests that read |
 //! | `lock_table` | the largest timestamp that was read, and locks that are not applied yet |
+//! | `ts_cache`, `reservations` | the latest read of each key, and keys that readers leave to a commit |
 //! | `volatile_locks` | pessimistic locks that are only in their leader's memory |
 //! | `clock` | the store's view of placement's time, and the commit wait |
 //! | `oracle` | the store's view of earlier leaders' reads and of the safe point |
@@ -48,15 +49,18 @@ mod reader;
 pub(crate) mod reads;
 mod recent_writes;
 mod record;
+mod reservations;
 mod scheduler;
 mod straddling;
+mod ts_cache;
 mod volatile_locks;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 
 use esker_engine::{Cf, KvSnapshot};
-use esker_model::KeyRange;
+use esker_model::{Feature, KeyRange};
+use esker_raftstore::RequestError;
 use esker_raftstore::state::bounds;
 
 use crate::{ReadLimits, Storage};
@@ -65,6 +69,7 @@ use crate::{ReadLimits, Storage};
 pub(crate) struct Transactions {
     scheduler: scheduler::Scheduler,
     lock_table: Arc<lock_table::LockTable>,
+    reservations: reservations::Reservations,
     volatile_locks: volatile_locks::VolatileLocks,
     clock: clock::PlacementClock,
     oracle: oracle::Oracle,
@@ -85,6 +90,7 @@ impl Transactions {
             volatile_locks: volatile_locks::VolatileLocks::new(lock_bytes),
             feeds: Arc::new(feed::Feeds::new(limits.watch_bytes)),
             lock_table: Default::default(),
+            reservations: Default::default(),
             clock: Default::default(),
             oracle: Default::default(),
             recent_writes: Default::default(),
@@ -109,6 +115,13 @@ impl Transactions {
 impl Storage {
     fn txn(&self) -> &Transactions {
         &self.shared.transactions
+    }
+
+    /// Checks that the cluster version allows a feature. The client may have learnt of a new version
+    /// before this store, so the error is one that it retries.
+    fn require(&self, feature: Feature) -> Result<(), RequestError> {
+        let allowed = self.store().features().require(feature);
+        allowed.map_err(|error| RequestError::ServerIsBusy { reason: error.to_string() })
     }
 
     /// Returns whether this store has seen a transaction, even if only as a follower. Until it has,

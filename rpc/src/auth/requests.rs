@@ -10,6 +10,7 @@ use super::access::{Access, Denied};
 use super::scope::KeyKind;
 use super::table::Need;
 use crate::boundaries;
+use crate::convert::{end_key, key_range};
 use crate::proto::kvrpcpb::{
     ApiVersion, Context, KeyRange, Mutation, RangeMutation, ReadSet, Requester,
 };
@@ -25,6 +26,7 @@ pub(crate) fn handle<S: StoreService>(
     if access.identity().is_none() {
         return store.handle(request, caller);
     }
+    confine_reads(&mut request, access);
     let checked = access.check_named(need(&request), request.name());
     let checked = checked.and_then(|()| check_requester(&request, access));
     let checked = checked.and_then(|()| check_keys(&request, access));
@@ -123,6 +125,28 @@ fn name_keyspace(request: &mut Request, access: &Access) -> Result<(), Denied> {
         context.set_api_version(ApiVersion::V2);
     }
     Ok(())
+}
+
+/// Clips the ranges of a tenant's read set to its keys. Its open scans ended with them too.
+fn confine_reads(request: &mut Request, access: &Access) {
+    let reads = match request {
+        Request::Validate(it) => it.reads.as_mut(),
+        Request::Prewrite(it) => it.reads.as_deref_mut(),
+        _ => None,
+    };
+    let Some((reads, own)) = reads.zip(access.keys().and_then(|keys| keys.range(KeyKind::Txn)))
+    else {
+        return;
+    };
+    reads.ranges.retain_mut(|range| {
+        // Leave a malformed range to the checks that refuse it.
+        let Ok(read) = key_range(range.start_key.clone(), range.end_key.clone()) else {
+            return true;
+        };
+        let Some(part) = read.intersection(own) else { return false };
+        *range = KeyRange { start_key: part.start().clone(), end_key: end_key(&part) };
+        true
+    });
 }
 
 /// Checks every key that a tenant's request names.

@@ -186,7 +186,7 @@ fn seal_below(
     let is_sealed =
         ts <= shared.clock.issued() && reader.lock(key)?.is_none_or(|lock| lock.start_ts >= ts);
     if is_sealed {
-        shared.lock_table.raise(ts);
+        shared.lock_table.raise_key(ts, key);
     }
     Ok(is_sealed)
 }

@@ -12,6 +12,7 @@ use std::time::Duration;
 use esker_model::{RegionId, Timestamp};
 use esker_raftstore::RequestError;
 use esker_raftstore::config::RETRY_TIMEOUT;
+use esker_rpc::limits::MAX_COMMIT_LEAD_MS;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -30,7 +31,7 @@ const ROUNDING_MS: u64 = 2;
 /// An upper bound on how far ahead of placement's clock a store's accepted or computed timestamps
 /// can be. A computed timestamp is a few steps above an accepted one, which may put it in the next
 /// millisecond.
-pub(super) const MAX_AHEAD_MS: u64 = ESTIMATE_MS + ROUNDING_MS + 100;
+pub(super) const MAX_AHEAD_MS: u64 = ESTIMATE_MS + ROUNDING_MS + MAX_COMMIT_LEAD_MS + 100;
 
 /// A timestamp at most this many steps above an issued one is admitted without an estimate.
 const MAX_LOGICAL_LEAD: u64 = 1 << 12;
@@ -163,6 +164,16 @@ impl Storage {
             ts @ (Timestamp::ZERO | Timestamp::MAX) => Ok(ts),
             _ => self.checked(region, ts).await,
         }
+    }
+
+    /// Like `checked`, for a commit timestamp that its client may have chosen ahead of placement.
+    pub(super) async fn checked_ahead(
+        &self,
+        region: RegionId,
+        ts: u64,
+    ) -> Result<(), StorageError> {
+        let reached = ts.saturating_sub(Timestamp::new(MAX_COMMIT_LEAD_MS, 0).0);
+        self.checked(region, reached.max(1)).await.map(drop)
     }
 
     /// Like `checked`, for the start timestamp of a transaction that may be rolled back. It also

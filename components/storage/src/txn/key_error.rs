@@ -44,9 +44,10 @@ impl Loser<'_> {
         reason: Reason,
     ) -> KeyError {
         metrics::counter!("esker_txn_conflicts_total").increment(1);
+        let kind = if reason == Reason::ReadChanged { "read" } else { "write" };
         KeyError {
             retryable: format!(
-                "write conflict on key {} with transaction {}: run the transaction again",
+                "{kind} conflict on key {} with transaction {}: run the transaction again",
                 display_key(key),
                 start_ts.0
             ),
@@ -65,6 +66,13 @@ impl Loser<'_> {
 
 pub(super) fn already_exists(key: &Key) -> KeyError {
     KeyError { already_exist: Some(AlreadyExist { key: key.plain.clone() }), ..KeyError::default() }
+}
+
+pub(super) fn commit_ts_unavailable() -> KeyError {
+    KeyError {
+        commit_ts_unavailable: Some(CommitTsUnavailable {}),
+        ..abort("the keys cannot commit at the required timestamp: choose a later one".into())
+    }
 }
 
 pub(super) fn txn_not_found(start_ts: Timestamp, primary: &Key) -> KeyError {

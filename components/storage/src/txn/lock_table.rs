@@ -8,7 +8,9 @@
 //!   applied;
 //! - a reader raises `max_ts`, *then* waits for the published keys, *then* takes its view.
 //!
-//! Either the writer sees the reader's timestamp, or the reader sees the writer.
+//! Either the writer sees the reader's timestamp, or the reader sees the writer. A commit at an
+//! exact timestamp takes the same steps, with the [timestamp cache](super::ts_cache) in place of
+//! `max_ts`.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -16,7 +18,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::SeqCst};
 
 use bytes::Bytes;
-use esker_model::{KeyRange, Timestamp};
+use esker_model::{KeyRange, Timestamp, memcomparable};
+use esker_mutants::bug;
 use esker_raftstore::config::RETRY_TIMEOUT;
 use esker_rpc::proto::kvrpcpb::KeyError;
 use parking_lot::RwLock;
@@ -27,6 +30,7 @@ use super::key::Key;
 use super::key_error::locked;
 use super::latches::hash;
 use super::record::Lock;
+use super::ts_cache::{ReadMark, TsCache};
 
 const SHARDS: usize = 16;
 
@@ -35,11 +39,14 @@ type Shard = RwLock<BTreeMap<Bytes, Arc<Pending>>>;
 #[derive(Default)]
 pub(super) struct LockTable {
     max_ts: AtomicU64,
+    reads: TsCache,
     /// The number of commands that have keys in the table, or are about to add them.
     writers: AtomicUsize,
     /// Keyed by stored key. A command holds the latches of its keys for as long as they are in the
     /// table.
     shards: [Shard; SHARDS],
+    /// The commands that have published ranges.
+    with_ranges: RwLock<Vec<Arc<Pending>>>,
 }
 
 /// A prewrite that is decided but not yet applied.
@@ -48,6 +55,8 @@ struct Pending {
     /// Overrides the value in `lock`. It is raised once more when all keys are in the table.
     min_commit_ts: AtomicU64,
     keys: Vec<Key>,
+    /// In stored form.
+    ranges: Vec<KeyRange>,
     done: SetOnce<()>,
 }
 
@@ -75,10 +84,34 @@ impl LockTable {
         &self.shards[hash(stored) as usize % SHARDS]
     }
 
-    /// Ensures that every commit timestamp computed from now on is above `ts`. The caller must have
-    /// checked that `ts` is not in the future.
+    /// Ensures that every commit timestamp that this store computes or grants from now on is above
+    /// `ts`. The caller must have checked that `ts` is not in the future.
     pub fn raise(&self, ts: Timestamp) {
-        if ts != Timestamp::MAX && self.max_ts.load(SeqCst) < ts.0 {
+        if ts != Timestamp::MAX {
+            self.reads.mark_all(ts);
+            self.raise_max_ts(ts);
+        }
+    }
+
+    /// Like [`raise`](Self::raise), but other keys may still commit at an exact timestamp below `ts`.
+    pub fn raise_key(&self, ts: Timestamp, key: &Key) {
+        self.mark(ReadMark::at(ts), Span::Keys(std::slice::from_ref(key)));
+    }
+
+    fn mark(&self, read: ReadMark, span: Span<'_>) {
+        if read.ts == Timestamp::MAX {
+            return;
+        }
+        match span {
+            _ if bug!(SkipTimestampCache) => {}
+            Span::Keys(keys) => keys.iter().for_each(|key| self.reads.mark_key(read, key)),
+            Span::Ranges(ranges) => self.reads.mark_ranges(read, ranges),
+        }
+        self.raise_max_ts(read.ts);
+    }
+
+    fn raise_max_ts(&self, ts: Timestamp) {
+        if self.max_ts.load(SeqCst) < ts.0 {
             self.max_ts.fetch_max(ts.0, SeqCst);
         }
     }
@@ -90,17 +123,38 @@ impl LockTable {
 
     /// Publishes keys, under a lock whose `min_commit_ts` is raised above every read so far.
     pub fn publish(self: &Arc<Self>, keys: Vec<Key>, lock: Lock) -> Published {
+        self.publish_with(keys, Vec::new(), lock, false)
+    }
+
+    /// Publishes keys and stored ranges. If `is_exact`, the lock's `min_commit_ts` is raised only
+    /// above the reads of these keys and ranges, and so usually stays as it is.
+    pub fn publish_with(
+        self: &Arc<Self>,
+        keys: Vec<Key>,
+        ranges: Vec<KeyRange>,
+        lock: Lock,
+        is_exact: bool,
+    ) -> Published {
         self.writers.fetch_add(1, SeqCst);
         let above_reads = || Timestamp(self.max_ts.load(SeqCst)).next();
-        let min_commit_ts = AtomicU64::new(lock.min_commit_ts.max(above_reads()).0);
-        let pending = Arc::new(Pending { lock, min_commit_ts, keys, done: SetOnce::new() });
+        let (least, writer) = (lock.min_commit_ts, lock.start_ts);
+        let min_commit_ts =
+            AtomicU64::new(if is_exact { least } else { least.max(above_reads()) }.0);
+        let pending = Arc::new(Pending { lock, min_commit_ts, keys, ranges, done: SetOnce::new() });
         for key in &pending.keys {
             let previous =
                 self.shard(&key.stored).write().insert(key.stored.clone(), pending.clone());
             debug_assert!(previous.is_none(), "{key:?} is published by two commands at once");
         }
-        // Raise it again: a reader that missed one of the keys has already raised `max_ts`.
-        pending.min_commit_ts.fetch_max(above_reads().0, SeqCst);
+        if !pending.ranges.is_empty() {
+            self.with_ranges.write().push(pending.clone());
+        }
+        // Raise it again: a reader that missed one of the keys has already left its timestamp.
+        let mut raised = above_reads();
+        if is_exact && raised > least {
+            raised = self.reads.min_commit_ts(&pending.keys, &pending.ranges, writer, least);
+        }
+        pending.min_commit_ts.fetch_max(raised.0, SeqCst);
         Published { locks: self.clone(), pending }
     }
 
@@ -109,19 +163,31 @@ impl LockTable {
     ///
     /// # Errors
     /// The lock of a writer that takes too long.
-    pub async fn before_read(&self, ts: Timestamp, span: Span<'_>) -> Result<(), Box<KeyError>> {
-        self.raise(ts);
+    pub fn before_read(
+        &self,
+        ts: Timestamp,
+        span: Span<'_>,
+    ) -> impl Future<Output = Result<(), Box<KeyError>>> {
+        self.before_marked_read(ReadMark::at(ts), span)
+    }
+
+    /// Like [`before_read`](Self::before_read), for a read that may be a validation.
+    pub async fn before_marked_read(
+        &self,
+        read: ReadMark,
+        span: Span<'_>,
+    ) -> Result<(), Box<KeyError>> {
+        self.mark(read, span);
         if self.writers.load(SeqCst) == 0 {
             return Ok(());
         }
         let mut until = None;
-        for (stored, pending) in self.blocking(ts, span) {
+        for (stored, pending) in self.blocking(read.ts, span) {
             let until = *until.get_or_insert_with(|| Instant::now() + RETRY_TIMEOUT);
             if Box::pin(timeout_at(until, pending.done.wait())).await.is_err() {
-                let key = pending.keys.iter().find(|key| key.stored == stored);
-                let key = key.expect("a writer is in the table under its own keys");
+                let key = memcomparable::first_key_from(&stored);
                 let lock = Lock { min_commit_ts: pending.min_commit_ts(), ..pending.lock.clone() };
-                return Err(Box::new(locked(&key.plain, &lock)));
+                return Err(Box::new(locked(&key, &lock)));
             }
         }
         Ok(())
@@ -167,6 +233,20 @@ impl LockTable {
                 }
             }
         }
+        for pending in self.with_ranges.read().iter() {
+            for range in &pending.ranges {
+                let first = match span {
+                    Span::Keys(keys) => {
+                        keys.iter().map(|key| &key.stored).find(|key| range.contains(key))
+                    }
+                    Span::Ranges(ranges) => {
+                        let read = ranges.iter().find(|read| read.overlaps(range));
+                        read.map(|read| read.start().max(range.start()))
+                    }
+                };
+                first.into_iter().for_each(|first| visit((first, pending)));
+            }
+        }
         found
     }
 }
@@ -186,7 +266,9 @@ impl Drop for Published {
                 "{key:?} changed owner in the lock table"
             );
         }
-
+        if !self.pending.ranges.is_empty() {
+            self.locks.with_ranges.write().retain(|other| !Arc::ptr_eq(other, &self.pending));
+        }
         let writers = self.locks.writers.fetch_sub(1, SeqCst);
         assert!(writers > 0, "every published command is counted");
         let _ = self.pending.done.set(());

@@ -15,6 +15,7 @@ pub mod mvcc_info;
 pub mod read_index;
 pub mod scan;
 pub mod scan_lock;
+pub mod validate;
 
 use bytes::Bytes;
 use esker_model::{PeerId, RegionId, Timestamp};
@@ -180,6 +181,7 @@ impl Storage {
         if ts != Timestamp::MAX && level == IsolationLevel::Si {
             target.start = Some(self.txn().clock.read_starts.of(ts, self.store().read_start()));
         }
+        self.txn().reservations.yield_to_earlier(ts, span).await;
         match reading.mode {
             _ if level == IsolationLevel::Rc => {}
             ReadMode::Replica => Box::pin(self.announce_read(*target, ts, span)).await?,

@@ -53,6 +53,8 @@ pub(super) struct Lock {
     pub short_value: Option<Bytes>,
     /// A pessimistic lock that was taken although the key has a version after the request's timestamp.
     pub with_conflict: bool,
+    /// Whether readers must wait for the transaction, instead of raising `min_commit_ts`.
+    pub is_pinned: bool,
 }
 
 /// The stored form of a [`Lock`], after the format number. It evolves only by adding fields.
@@ -80,6 +82,8 @@ struct StoredLock {
     short_value: Option<Bytes>,
     #[prost(bool, tag = "11")]
     with_conflict: bool,
+    #[prost(bool, tag = "20")]
+    is_pinned: bool,
 }
 
 impl Lock {
@@ -97,6 +101,7 @@ impl Lock {
             secondaries: Vec::new(),
             short_value: None,
             with_conflict: false,
+            is_pinned: false,
         }
     }
 
@@ -174,6 +179,7 @@ impl Lock {
             secondaries: self.secondaries,
             short_value: self.short_value,
             with_conflict: self.with_conflict,
+            is_pinned: self.is_pinned,
         };
         let mut out = Vec::with_capacity(1 + stored.encoded_len());
         out.push(FORMAT);
@@ -199,6 +205,7 @@ impl Lock {
             secondaries: stored.secondaries,
             short_value: stored.short_value,
             with_conflict: stored.with_conflict,
+            is_pinned: stored.is_pinned,
         })
     }
 }
@@ -360,6 +367,7 @@ mod tests {
                 txn_size: numbers[3],
                 is_async: flags[0],
                 with_conflict: flags[1],
+                is_pinned: flags[0] != flags[1],
                 secondaries: keys.into_iter().map(Bytes::from).collect(),
                 short_value: value.clone().map(Bytes::from),
                 ..Lock::new(LockKind::Put, "p".into(), start_ts, numbers[4])

@@ -9,6 +9,7 @@
 //! | its pessimistic lock with a conflict, and its commit or rollback | that outcome | the lock is removed |
 //! | its expired pessimistic lock, and the caller has met a pessimistic one | `TTLExpirePessimisticRollback` | the lock is removed |
 //! | its expired lock | `TTLExpireRollback` | a protected rollback |
+//! | its pinned lock, which may commit at the caller's timestamp | alive | none |
 //! | its lock with a `min_commit_ts` | alive, `MinCommitTSPushed` | it cannot commit at the caller's timestamp or before |
 //! | its lock without one | alive | none |
 //! | its commit, or its rollback | that outcome | the rollback is protected |
@@ -64,10 +65,10 @@ pub(crate) async fn check_txn_status(
         met_pessimistic: request.resolving_pessimistic_lock,
         verifies_primary: request.verify_is_primary,
     };
-    for ts in [check.start_ts, check.caller, check.now] {
-        storage.txn().lock_table.raise(ts);
-    }
     let primary = Key::new(&target, &request.primary_key)?;
+    for ts in [check.start_ts, check.caller, check.now] {
+        storage.txn().lock_table.raise_key(ts, &primary);
+    }
     let scans = caller.scans;
     let run_check = |is_first: bool| {
         storage.execute_listing_locks(
@@ -178,6 +179,9 @@ impl Check {
             return alive(key, &lock, Action::NoAction);
         }
         if lock.min_commit_ts <= self.caller {
+            if lock.is_pinned {
+                return alive(key, &lock, Action::NoAction);
+            }
             lock.min_commit_ts = self.caller.next().max(self.now);
             cx.changes.lock(key, lock.clone());
         }

@@ -320,7 +320,7 @@ impl Locking {
             }
         }
         if reads {
-            cx.shared.lock_table.raise(self.read_ts);
+            cx.shared.lock_table.raise_key(self.read_ts, key);
         }
         if let Some(put) = put {
             if must_be_new {

@@ -17,10 +17,14 @@
 //! `try_one_pc`, the keys are committed at that timestamp at once. If it is above `max_commit_ts`,
 //! they get ordinary locks instead. A response with such a timestamp waits until placement has
 //! reached it: see `clock`.
+//!
+//! With `exact_commit_ts`, the timestamp is that one, unless another transaction has read one of
+//! the keys at or after it. They then get ordinary locks, or nothing if the timestamp is required.
 
 mod check;
 mod commit_ts;
 mod request;
+mod with_reads;
 mod write;
 
 use bytes::Bytes;
@@ -79,6 +83,10 @@ struct Prewrite {
     is_async: bool,
     tries_one_phase: bool,
     max_commit_ts: Timestamp,
+    /// The only timestamp at which the keys may commit without a second phase.
+    exact_commit_ts: Option<Timestamp>,
+    /// Whether the request fails where it would otherwise fall back to two phases.
+    requires_exact: bool,
     assertions: AssertionLevel,
 }
 
@@ -92,10 +100,13 @@ enum Found {
 
 pub(crate) async fn prewrite(
     storage: &Storage,
-    request: PrewriteRequest,
+    mut request: PrewriteRequest,
     caller: Caller,
 ) -> Result<(PrewriteResponse, ResponsePermit), StorageError> {
-    let mut response = prewrite_and_wait(storage, request).await?;
+    let mut response = match request.reads.take() {
+        Some(reads) => Box::pin(with_reads::commit(storage, request, &reads, &caller)).await?,
+        None => prewrite_and_wait(storage, request).await?,
+    };
     if response.errors.len() <= 1 {
         return Ok((response, ResponsePermit::default()));
     }
@@ -115,12 +126,15 @@ async fn prewrite_and_wait(
 ) -> Result<PrewriteResponse, StorageError> {
     let target = storage.target(request.context.as_ref())?;
     storage.checked(target.region, request.start_version).await?;
-    storage
-        .checked(
-            target.region,
-            request.start_version.max(request.for_update_ts).max(request.min_commit_ts),
-        )
-        .await?;
+    let mut latest = request.start_version.max(request.for_update_ts);
+    let commit_ts = request.min_commit_ts.max(request.exact_commit_ts);
+    if request.requires_exact_commit_ts {
+        storage.checked_ahead(target.region, commit_ts).await?;
+    } else {
+        latest = latest.max(commit_ts);
+    }
+    storage.checked(target.region, latest).await?;
+    request::features(&request).try_for_each(|feature| storage.require(feature))?;
     let (keys, prewrite) = Prewrite::of(&target, request)?;
     let values = prewrite.changes.iter().map(|change| change.value.len());
     let needs = Needs {

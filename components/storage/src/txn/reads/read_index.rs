@@ -26,6 +26,7 @@ pub(crate) async fn read_index(
         .into_iter()
         .filter_map(|range| key::range(&range.start_key, &range.end_key))
         .collect();
+    storage.txn().reservations.yield_to_earlier(ts, Span::Ranges(&ranges)).await;
     let locked = storage.txn().lock_table.before_read(ts, Span::Ranges(&ranges)).await.err();
     let context = RequestContext { replica_read: false, ..target.context };
     let view = storage.view(Target { context, ..target }).await?;

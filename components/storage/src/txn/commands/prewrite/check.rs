@@ -80,7 +80,7 @@ impl Prewrite {
         }
         if change.must_be_new {
             // This check is a read, which a later commit at an earlier timestamp would invalidate.
-            cx.shared.lock_table.raise(start_ts);
+            cx.shared.lock_table.raise_key(start_ts, key);
             if versions.next_put()?.is_some() {
                 return Err(already_exists(key).into());
             }

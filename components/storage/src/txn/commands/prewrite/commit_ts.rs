@@ -39,15 +39,22 @@ impl Prewrite {
             found.iter().zip(&self.changes).filter(|(found, _)| matches!(found, Found::Ready(_)));
         if !ready.any(|(_, change)| change.kind.is_some()) {
             return Some(if stored == Timestamp::ZERO {
-                self.lock.start_ts.next()
+                self.exact_commit_ts.unwrap_or(self.lock.start_ts.next())
             } else {
                 stored
             });
         }
-        let published =
-            cx.shared.lock_table.publish(keys, Lock { min_commit_ts: least, ..self.lock.clone() });
+        let exact = self.exact_commit_ts;
+        let lock =
+            Lock { min_commit_ts: least.max(exact.unwrap_or_default()), ..self.lock.clone() };
+        let published = cx.shared.lock_table.publish_with(keys, Vec::new(), lock, exact.is_some());
         let commit_ts = published.min_commit_ts().max(stored);
-        if commit_ts > self.max_commit_ts {
+        if exact == Some(commit_ts) {
+            metrics::counter!("esker_txn_exact_commits_total", "outcome" => "granted").increment(1);
+        } else if exact.is_some() {
+            metrics::counter!("esker_txn_exact_commits_total", "outcome" => "refused").increment(1);
+        }
+        if commit_ts > exact.unwrap_or(Timestamp::MAX).min(self.max_commit_ts) {
             return None;
         }
         cx.changes.published = Some(published);

@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 
 use bytes::Bytes;
-use esker_model::Timestamp;
+use esker_model::{Feature, Timestamp};
 use esker_rpc::proto::kvrpcpb::prewrite_request::PessimisticAction;
 use esker_rpc::proto::kvrpcpb::write_conflict::Reason;
 use esker_rpc::proto::kvrpcpb::{Mutation, Op, PrewriteRequest};
@@ -15,7 +15,16 @@ use crate::txn::key::Key;
 use crate::txn::key_error::abort;
 use crate::txn::record::{Lock, LockKind};
 
-fn refused(why: &str) -> StorageError {
+/// The features whose records the request would store.
+pub(super) fn features(request: &PrewriteRequest) -> impl Iterator<Item = Feature> {
+    let of_keys = request.mutations.iter().filter_map(|mutation| match mutation.op() {
+        Op::Add | Op::Min | Op::Max => Some(Feature::Operands),
+        _ => (mutation.ttl_ms != 0).then_some(Feature::RowExpiry),
+    });
+    of_keys.chain((!request.ranges.is_empty()).then_some(Feature::RangeMutations))
+}
+
+pub(super) fn refused(why: &str) -> StorageError {
     abort(format!("the prewrite is refused: {why}")).into()
 }
 
@@ -57,6 +66,13 @@ impl Prewrite {
         if request.try_one_pc && sorted.binary_search(&&primary).is_err() {
             return Err(refused("its primary is not among its keys"));
         }
+        let exact_commit_ts = Some(Timestamp(request.exact_commit_ts)).filter(|ts| ts.0 != 0);
+        if exact_commit_ts.is_some_and(|ts| ts.0 <= request.start_version) {
+            return Err(refused("its exact commit timestamp is not after its start"));
+        }
+        if request.requires_exact_commit_ts && !(request.try_one_pc && exact_commit_ts.is_some()) {
+            return Err(refused("only a one-phase commit with an exact timestamp can require it"));
+        }
         // Every secondary must be a valid key, because whoever resolves the primary's lock has to
         // check it.
         request.secondaries.iter().try_for_each(|key| Key::check(target, key))?;
@@ -91,6 +107,7 @@ impl Prewrite {
         let lock = Lock {
             for_update_ts: Timestamp(request.for_update_ts),
             txn_size: request.txn_size,
+            is_pinned: request.pinned,
             min_commit_ts: Timestamp(request.min_commit_ts),
             ..Lock::new(LockKind::Put, primary, Timestamp(request.start_version), request.lock_ttl)
         };
@@ -107,6 +124,8 @@ impl Prewrite {
             max_commit_ts: Some(Timestamp(request.max_commit_ts))
                 .filter(|ts| ts.0 != 0)
                 .unwrap_or(Timestamp::MAX),
+            exact_commit_ts,
+            requires_exact: request.requires_exact_commit_ts,
             assertions,
         };
         Ok((keys, prewrite))

@@ -4,6 +4,7 @@ use esker_rpc::proto::kvrpcpb::PrewriteResponse;
 
 use super::{Found, Prewrite};
 use crate::StorageError;
+use crate::txn::key_error::commit_ts_unavailable;
 use crate::txn::record::{Lock, LockKind, MAX_SHORT_VALUE_BYTES};
 use crate::txn::scheduler::CommandContext;
 
@@ -18,8 +19,18 @@ impl Prewrite {
         let computed = (is_one_phase || self.is_async)
             .then(|| self.compute_commit_ts(&mut cx, &found))
             .flatten();
+        if self.requires_exact && !(is_one_phase && computed.is_some()) {
+            return Err(commit_ts_unavailable().into());
+        }
         for ((key, change), found) in cx.keys.iter().zip(self.changes).zip(found) {
-            let (Some(kind), Found::Ready(own)) = (change.kind, found) else { continue };
+            let (kind, own) = match (change.kind, found) {
+                (Some(kind), Found::Ready(own)) => (kind, own),
+                (_, Found::Prewritten(lock)) if self.lock.is_pinned && !lock.is_pinned => {
+                    cx.changes.lock(key, Lock { is_pinned: true, ..lock });
+                    continue;
+                }
+                _ => continue,
+            };
             let mut lock = Lock { kind, ..self.lock.clone() };
             if let Some(own) = &own {
                 lock.ttl_ms = lock.ttl_ms.max(own.ttl_ms);
