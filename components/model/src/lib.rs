@@ -11,6 +11,7 @@
 //! | [`labels`] | the labels of stores, and constraints on them |
 //! | [`replicas`] | replica kinds, counts and manual changes |
 //! | [`timestamp`] | a point in the cluster's order of transactions |
+//! | [`operand`] | `add`, `min` and `max`, and how integers are stored |
 //! | [`version`] | the [`ClusterVersion`], and the [`FeatureGate`] for what older nodes would misread |
 //! | [`clock`] | monotonic time and wall time |
 //! | [`limits`] | the largest key, region and epoch that any part of the system accepts |
@@ -30,6 +31,7 @@ pub mod key;
 pub mod labels;
 pub mod limits;
 pub mod memcomparable;
+pub mod operand;
 pub mod region;
 pub mod replicas;
 pub mod report;
