@@ -56,7 +56,7 @@ pub use esker_client::{
     admin::{Scattered, SplitAt, StoreInfo},
     kv::{KeyTtl, Pair, Swap},
     prefix,
-    txn::{Collected, Resolved},
+    txn::{Collected, LockWait, Resolved, TxnStats},
 };
 #[doc(inline)]
 pub use esker_model::{

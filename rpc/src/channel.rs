@@ -1,6 +1,7 @@
 //! Connections to other processes: how they are opened, and the settings that all of them share.
 
 mod activity;
+mod faults;
 
 use std::io;
 use std::net::SocketAddr;
@@ -22,6 +23,7 @@ use crate::limits::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES};
 use crate::tls::{Protocol, Socket, Tls};
 
 pub use activity::{Activity, Observed};
+pub use faults::{CommitFault, Faults};
 
 /// How long a connection attempt may take.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -118,6 +120,7 @@ impl std::fmt::Debug for Dialer {
 pub struct Dialer {
     way: Way,
     is_foreign: bool,
+    faults: Option<Faults>,
 }
 
 #[derive(Clone, Default)]
@@ -131,18 +134,45 @@ enum Way {
 impl Dialer {
     /// Reaches servers by `dial`.
     pub fn new(dial: impl Dial) -> Self {
-        Dialer { way: Way::Other(Arc::new(dial)), is_foreign: false }
+        Dialer { way: Way::Other(Arc::new(dial)), ..Dialer::default() }
     }
 
     /// Reaches servers by mutual TLS, whatever scheme an address has. It never falls back to TCP.
     pub fn with_tls(tls: Tls) -> Self {
-        Dialer { way: Way::Tls(tls), is_foreign: false }
+        Dialer { way: Way::Tls(tls), ..Dialer::default() }
     }
 
     /// For servers that may not be Esker's: pings them seldom, and only during calls.
     #[must_use]
     pub fn for_foreign_servers(self) -> Self {
         Dialer { is_foreign: true, ..self }
+    }
+
+    /// For a node or a client of a test cluster: makes its connections meet the cluster's faults.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_faults(self, faults: Option<Faults>) -> Self {
+        Dialer { faults, ..self }
+    }
+
+    /// The faults of the test cluster that this dialer belongs to.
+    #[doc(hidden)]
+    pub fn faults(&self) -> Option<&Faults> {
+        self.faults.as_ref()
+    }
+
+    /// The faults that can break this dialer's connections.
+    fn link_faults(&self) -> Option<&Faults> {
+        self.faults().filter(|faults| faults.address().is_some())
+    }
+
+    /// Completes when a test cluster severs the link to `address`, and otherwise never.
+    pub(crate) async fn severed(&self, address: &str) -> io::Error {
+        match self.link_faults() {
+            Some(faults) => faults.severed(address).await,
+            None => std::future::pending().await,
+        }
+        faults::severed_error()
     }
 
     /// `https` if it uses TLS, and otherwise `http`.
@@ -183,6 +213,9 @@ impl Dialer {
         let late = |what: &str, limit: Duration| {
             io::Error::new(io::ErrorKind::TimedOut, format!("no {what} within {limit:?}"))
         };
+        if self.link_faults().is_some_and(|faults| !faults.reaches(address)) {
+            return Err(faults::severed_error());
+        }
         let connected = timeout(CONNECT_TIMEOUT, TcpStream::connect(target)).await;
         let socket = connected.map_err(|_| late("connection", CONNECT_TIMEOUT))??;
         socket.set_nodelay(true)?;
@@ -206,7 +239,10 @@ impl Dialer {
         Box::pin(async move {
             let (socket, _) = dialer.open(&address, address.clone(), Protocol::Http).await?;
             let stream: Box<dyn Stream> = socket;
-            Ok(stream)
+            Ok(match dialer.link_faults() {
+                Some(faults) => faults.watch(&address, stream),
+                None => stream,
+            })
         })
     }
 
@@ -229,7 +265,7 @@ impl Dialer {
     ) -> Result<Channel, String> {
         let endpoint = adjusted(self.endpoint(address).map_err(|error| error.to_string())?);
         let connected = match &self.way {
-            Way::Tcp => endpoint.connect().await,
+            Way::Tcp if self.link_faults().is_none() => endpoint.connect().await,
             _ => endpoint.connect_with_connector(connector(self.clone())).await,
         };
         connected.map_err(|error| format!("{address}: {}", root_cause(&error)))
@@ -243,7 +279,7 @@ impl Dialer {
     pub fn connect_lazy(&self, address: &str) -> Result<Channel, AddressError> {
         let endpoint = self.endpoint(address)?;
         Ok(match &self.way {
-            Way::Tcp => endpoint.connect_lazy(),
+            Way::Tcp if self.link_faults().is_none() => endpoint.connect_lazy(),
             _ => endpoint.connect_with_connector_lazy(connector(self.clone())),
         })
     }

@@ -371,8 +371,12 @@ impl ClientError {
     }
 }
 
-impl From<AddressError> for ClientError {
-    fn from(error: AddressError) -> Self {
+// `ClientError` implements `From` for no other type, so that the compiler can infer the error type of a
+// closure in `TxnClient::run`.
+impl ClientError {
+    /// The error for a malformed address.
+    #[doc(hidden)]
+    pub fn bad_address(error: AddressError) -> Self {
         Self::new(ErrorKind::InvalidInput, error.to_string())
     }
 }

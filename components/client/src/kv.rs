@@ -158,6 +158,8 @@ pub struct KvClient {
     pub(crate) keyspace: Option<u32>,
     /// The part of Esker on whose behalf requests are made.
     pub(crate) requester: Requester,
+    /// The record of the transaction for which requests are made.
+    pub(crate) profile: Option<Arc<crate::txn::profile::Profile>>,
 }
 
 struct Shared {
@@ -199,6 +201,7 @@ impl KvClient {
             scan_page: ops::MAX_SCAN_PAGE,
             keyspace: None,
             requester: Requester::Client,
+            profile: None,
         }
     }
 

@@ -85,6 +85,7 @@ struct Shared {
     leader: Arc<leader::Leader>,
     timestamps: timestamps::Oracle,
     stores: store_cache::StoreCache,
+    txn_clients: crate::txn::TxnClients,
 }
 
 impl PlacementClient {
@@ -143,6 +144,7 @@ impl PlacementClient {
             leader: Arc::new(leader),
             timestamps: timestamps::Oracle::new(shared.clone()),
             stores: Default::default(),
+            txn_clients: Default::default(),
         });
         tokio::spawn(leader::Leader::refresh_members_loop(Arc::downgrade(&shared.leader)));
         Ok(PlacementClient { shared, local: Arc::default() })
@@ -156,6 +158,11 @@ impl PlacementClient {
         members: impl IntoIterator<Item = Arc<dyn LocalOracle>>,
     ) -> Self {
         PlacementClient { shared: Arc::clone(&self.shared), local: members.into_iter().collect() }
+    }
+
+    /// The transaction clients that were made from this client or its clones.
+    pub(crate) fn txn_clients(&self) -> &crate::txn::TxnClients {
+        &self.shared.txn_clients
     }
 
     /// The dialer with which the client opens connections.

@@ -7,6 +7,8 @@
 //! |---|---|
 //! | `transaction` | what a transaction has read, written and locked |
 //! | `buffer` | its writes, and the scans that include them |
+//! | `run`, `escalation` | the retries of a closure, and the locks that keep it from starving |
+//! | `profile` | where a transaction's time goes |
 //! | `autocommit` | writes of one key that are whole transactions |
 //! | `snapshot`, `cursor` | reads at a timestamp, and the position of a scan among the regions |
 //! | `pessimistic` | locks that are taken before the commit, and the heartbeat that keeps them |
@@ -28,14 +30,19 @@
 mod autocommit;
 mod background;
 mod buffer;
+mod clients;
 mod commit;
 mod cursor;
+mod escalation;
+mod faults;
 mod foreign;
 mod gc;
 mod inspect;
 mod pessimistic;
+pub(crate) mod profile;
 mod regions;
 mod resolve;
+mod run;
 mod second_phase;
 mod snapshot;
 mod transaction;
@@ -55,13 +62,16 @@ use crate::error::ClientError;
 use crate::kv::{KvClient, RegionRequest};
 
 pub use background::MAX_BACKGROUND;
+pub(crate) use clients::TxnClients;
 pub use commit::{MAX_ASYNC_KEY_BYTES, MAX_ASYNC_KEYS};
 #[doc(hidden)]
 pub use foreign::ForeignReader;
 pub use gc::Collected;
 pub use inspect::{Change, History, Lock, Version};
 pub use pessimistic::MAX_LOCK_LIFE;
+pub use profile::{DEFAULT_SLOW_THRESHOLD, LockWait, MAX_LOCK_WAITS, TxnStats};
 pub use resolve::Resolved;
+pub use run::DEFAULT_RUN_DEADLINE;
 pub use snapshot::Snapshot;
 pub use transaction::Transaction;
 
@@ -135,14 +145,16 @@ pub struct TxnClient {
     /// The latest timestamp that placement has given to this client.
     latest: Arc<AtomicU64>,
     holds: Arc<gc::holds::Holds>,
+    slow_threshold: Duration,
 }
 
 impl TxnClient {
     /// A client that reaches the stores as `kv` does, and has its [deadline](KvClient::with_deadline).
     pub fn new(kv: KvClient) -> Self {
         TxnClient {
+            background: kv.placement().txn_clients().add(),
             kv,
-            background: Arc::default(),
+            slow_threshold: DEFAULT_SLOW_THRESHOLD,
             gathering: Arc::default(),
             latest: Arc::default(),
             holds: Arc::default(),
@@ -175,6 +187,7 @@ impl TxnClient {
 
     /// A timestamp from placement. A snapshot at it contains every commit that has returned.
     pub async fn timestamp(&self) -> Result<Timestamp, ClientError> {
+        let _timer = self.kv.time(profile::Phase::Timestamps);
         let now = self.kv.call_placement(self.kv.placement().tso(1)).await?;
         self.latest.fetch_max(now.0, Relaxed);
         Ok(now)
@@ -204,7 +217,8 @@ impl TxnClient {
 
     /// Begins a transaction.
     pub async fn begin(&self, options: TxnOptions) -> Result<Transaction, ClientError> {
-        Ok(Transaction::new(self.snapshot(self.timestamp().await?), options))
+        let (client, profile) = self.profiled(false);
+        client.begin_attempt(&profile, options).await
     }
 
     /// A snapshot of all keys at a timestamp, which must lie between the GC safe point and now.

@@ -1,5 +1,6 @@
 //! A whole cluster in this process, for `esker playground`, tests and programs.
 
+mod faults;
 mod readiness;
 mod size;
 
@@ -11,13 +12,14 @@ use esker_engine::DirError;
 use esker_model::StoreId;
 use esker_model::limits::MAX_PEERS;
 use esker_placement::MemberId;
-use esker_rpc::channel::{Dialer, bare};
+use esker_rpc::channel::{Dialer, Faults, bare};
 use esker_rpc::proto::metapb::Store;
 use futures_util::future::{join_all, try_join_all};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tempfile::TempDir;
 use tokio::net::TcpListener;
 
+use self::faults::Restart;
 use self::readiness::Goal;
 pub(crate) use self::size::FILE as SIZE_FILE;
 use self::size::Size;
@@ -114,17 +116,24 @@ impl ClusterOptions {
 /// let client = cluster.client().await?;
 /// client.put("hello", "world").await?;
 ///
-/// // A store stops. The two others have the data.
-/// cluster.take_node(2).stop().await;
+/// // A store dies. The two others have the data.
+/// cluster.crash(2).await;
 /// assert_eq!(client.get("hello").await?.as_deref(), Some(&b"world"[..]));
+/// cluster.restart(2).await?;
 /// cluster.stop().await;
 /// # Ok(())
 /// # }
 /// ```
 pub struct Cluster {
     nodes: Vec<Node>,
+    /// One for each of `nodes`.
+    restarts: Vec<Restart>,
+    faults: Faults,
+    /// A client outside the nodes, which no fault disconnects.
     placement: PlacementClient,
     placement_address: String,
+    /// The addresses of the placement members.
+    members: Vec<String>,
     _temporary: Option<TempDir>,
 }
 
@@ -232,15 +241,16 @@ impl Cluster {
             probe_listen: options.settings.probe_listen.clone().filter(|_| number == 0),
             ..options.settings.clone()
         };
-        let local_transport = LocalTransport::default();
+        let (local_transport, faults) = (LocalTransport::default(), Faults::default());
         let starts = listeners.into_iter().enumerate().map(|(number, (listener, address))| {
             let mut builder = Node::builder()
                 .data_dir(node_folder(&directory, number + 1))
-                .listen(address)
+                .listen(&address)
                 .listener(listener)
                 .max_descriptors(descriptors)
                 .nodes_in_process(stores)
                 .local_transport(&local_transport)
+                .faults(faults.for_node(&address))
                 .settings(settings_of(number));
             let join = addresses[..placements].to_vec();
             builder = if number < placements {
@@ -252,6 +262,7 @@ impl Cluster {
             let join = &addresses[..placements];
             async move {
                 let dialer = builder.client_dialer()?;
+                let restart = Restart { builder: builder.clone(), reserved_port: None };
                 match builder.start().await {
                     Err(error)
                         if number >= placements
@@ -260,14 +271,14 @@ impl Cluster {
                         tracing::info!("node {} is not started: {error}", number + 1);
                         Ok(None)
                     }
-                    started => started.map(|node| Some((number, node))),
+                    started => started.map(|node| Some((number, node, restart))),
                 }
             }
         });
         // The first failure stops all nodes, because the others might wait for the failed one
         // forever.
-        let (numbers, nodes): (Vec<usize>, Vec<Node>) =
-            try_join_all(starts).await?.into_iter().flatten().unzip();
+        let (numbers, nodes, restarts): (Vec<usize>, Vec<Node>, Vec<Restart>) =
+            try_join_all(starts).await?.into_iter().flatten().collect();
         for (number, node) in numbers.into_iter().zip(&nodes) {
             let folder = node_folder(&directory, number + 1);
             let path = folder.join(PORT_FILE);
@@ -283,9 +294,8 @@ impl Cluster {
         if nodes.iter().all(|node| node.store_id().is_some()) {
             size.persist(&directory)?;
         }
-        let placement = nodes[0].placement().clone();
         // A member that an operator has removed serves no client.
-        let members = placement.get_members().await?.members;
+        let members = nodes[0].placement().get_members().await?.members;
         let is_member = |node: &&Node| {
             members
                 .iter()
@@ -294,7 +304,21 @@ impl Cluster {
         };
         let placement_address =
             nodes.iter().find(is_member).unwrap_or(&nodes[0]).address().to_owned();
-        Ok(Cluster { nodes, placement, placement_address, _temporary: temporary })
+        let urls = members.iter().flat_map(|member| &member.client_urls);
+        let mut members: Vec<String> = urls.map(|url| bare(url).to_owned()).collect();
+        members.retain(|member| *member != placement_address);
+        members.insert(0, placement_address.clone());
+        let dialer = nodes[0].placement().dialer().clone().with_faults(Some(faults.clone()));
+        let placement = connect(dialer, members.clone()).await?;
+        Ok(Cluster {
+            nodes,
+            restarts,
+            faults,
+            placement,
+            placement_address,
+            members,
+            _temporary: temporary,
+        })
     }
 
     /// The `host:port` of the first placement member. Any client can connect to the cluster with
@@ -303,13 +327,14 @@ impl Cluster {
         &self.placement_address
     }
 
-    /// The first node's client of the placement driver: see [`Node::placement`].
+    /// A client of the placement driver, which outlives any node. With TLS it presents the first node's
+    /// certificate.
     pub fn placement(&self) -> &PlacementClient {
         &self.placement
     }
 
     /// The nodes that have not been [taken](Self::take_node). The placement members are on the
-    /// first ones.
+    /// first ones. A [crashed](Self::crash) node stays in the list.
     pub fn nodes(&self) -> &[Node] {
         &self.nodes
     }
@@ -321,18 +346,18 @@ impl Cluster {
     /// When placement cannot be reached.
     pub async fn client(&self) -> Result<KvClient, Error> {
         let dialer = self.placement.dialer().clone();
-        let placement = connect(dialer, vec![self.placement_address.clone()]).await?;
+        let placement = connect(dialer, self.members.clone()).await?;
         Ok(KvClient::new(placement, []))
     }
 
     /// A client that reaches every node of the cluster by function calls. Requests to a node that
-    /// was taken out use the network.
+    /// was taken out or restarted use the network.
     ///
     /// # Errors
     /// None at present. Later versions may return errors.
     pub async fn local_client(&self) -> Result<KvClient, Error> {
-        let stores = self.nodes.iter().filter_map(Node::local_store);
-        let oracles = self.nodes.iter().filter_map(Node::local_oracle);
+        let stores = self.running().filter_map(Node::local_store);
+        let oracles = self.running().filter_map(Node::local_oracle);
         Ok(KvClient::new(self.placement.with_local_oracles(oracles), stores))
     }
 
@@ -359,6 +384,7 @@ impl Cluster {
     /// # Panics
     /// When there is no node of that number.
     pub fn take_node(&mut self, number: usize) -> Node {
+        self.restarts.remove(number);
         self.nodes.remove(number)
     }
 
@@ -383,7 +409,7 @@ impl Cluster {
     /// Completes with the cause when one of the nodes has stopped itself: see [`Node::failed`]. The
     /// other nodes keep running.
     pub async fn failed(&self) -> Error {
-        let mut failures: FuturesUnordered<_> = self.nodes.iter().map(Node::failed).collect();
+        let mut failures: FuturesUnordered<_> = self.running().map(Node::failed).collect();
         match failures.next().await {
             Some(error) => error,
             None => std::future::pending().await,
@@ -392,6 +418,8 @@ impl Cluster {
 
     /// Stops all nodes and waits until their data is on disk, or deleted if it was temporary.
     pub async fn stop(self) {
+        let clients = self.running().map(Node::placement).chain([&self.placement]);
+        join_all(clients.map(PlacementClient::flush_transactions)).await;
         join_all(self.nodes.into_iter().map(Node::stop_without_transfer)).await;
     }
 }

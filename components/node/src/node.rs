@@ -27,12 +27,14 @@ use esker_client::{KvClient, LocalOracle, PlacementClient, TxnClient};
 use esker_model::StoreId;
 use esker_placement::{MemberId, MemberInfo};
 use esker_raftstore::StoreHandle;
+use esker_rpc::channel::Faults;
 use esker_rpc::metered::Metered;
 use esker_rpc::service::StoreService;
 use esker_rpc::tls::{Tls, TlsMode};
 use esker_storage::Functions;
 use fnv::FnvHasher;
 use futures_util::FutureExt as _;
+use parking_lot::Mutex;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -90,12 +92,13 @@ pub struct Roles {
 /// ```
 ///
 /// A node whose address `join` does not list has only a store.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct NodeBuilder {
     data_dir: Option<PathBuf>,
     listen: String,
     advertise: Option<String>,
-    listener: Option<TcpListener>,
+    /// A socket that is bound already. The first clone that starts takes it.
+    listener: Arc<Mutex<Option<TcpListener>>>,
     max_descriptors: Option<u64>,
     /// The nodes of this process that share the machine, this one included.
     nodes_in_process: usize,
@@ -173,7 +176,7 @@ impl Node {
             data_dir: None,
             listen: "127.0.0.1:0".into(),
             advertise: None,
-            listener: None,
+            listener: Arc::default(),
             max_descriptors: None,
             nodes_in_process: 1,
             join: Vec::new(),
@@ -262,8 +265,8 @@ impl Node {
     }
 
     /// A client for transactions that reaches the stores as [`client`](Self::client) does. Its
-    /// timestamps are function calls, too, while placement is led on this node. Call
-    /// [`TxnClient::flush`] before the node stops.
+    /// timestamps are function calls, too, while placement is led on this node. [`stop`](Self::stop)
+    /// finishes its commits.
     ///
     /// # Errors
     /// None at present. Later versions may return errors.
@@ -297,10 +300,12 @@ impl Node {
         self.oracle.clone()
     }
 
+    /// Finishes the commits that this node's own clients have left to the background, for up to 3 s.
     /// Transfers this node's leaderships to other nodes, so that clients hardly notice the stop.
     /// Then stops the node, and waits until its data is on disk and its directory is free. Calls in
     /// flight get half a second to finish.
     pub async fn stop(self) {
+        self.placement.flush_transactions().await;
         // Report the stop first, so that clients that watch the health turn to other nodes while
         // calls still succeed.
         self.health.stop().await;
@@ -314,6 +319,11 @@ impl Node {
         };
         tokio::join!(leave(store), leave(member));
         self.stop_without_transfer().await;
+    }
+
+    /// Stops the node without a grace period for its calls, and waits until its directory is free.
+    pub(crate) async fn kill(&self) {
+        self.shutdown.kill().await;
     }
 
     /// Stops the node without transferring leaderships, for when all other nodes stop too.
@@ -472,13 +482,19 @@ impl NodeBuilder {
 
     /// Serves on a socket that is bound already.
     pub(crate) fn listener(mut self, listener: TcpListener) -> Self {
-        self.listener = Some(listener);
+        self.listener = Arc::new(Mutex::new(Some(listener)));
         self
     }
 
     /// Other nodes in this process, whose stores this node's store reaches without the network.
     pub(crate) fn local_transport(mut self, local_transport: &LocalTransport) -> Self {
         self.local_transport = local_transport.clone();
+        self
+    }
+
+    /// Makes the node's connections and its local transport meet the faults of a test cluster.
+    pub(crate) fn faults(mut self, faults: Faults) -> Self {
+        self.local_transport.faults = Some(faults);
         self
     }
 
@@ -506,7 +522,8 @@ impl NodeBuilder {
 
     async fn bind(&mut self) -> Result<TcpListener, Error> {
         let failed = |source| Error::listen(&self.listen, source);
-        match self.listener.take() {
+        let bound = self.listener.lock().take();
+        match bound {
             Some(bound) => Ok(bound),
             None => esker_rpc::server::listen(&self.listen).await.map_err(failed),
         }

@@ -11,6 +11,7 @@ use super::queue::{Full, Overflow, Queue};
 use super::stream::hello::Hello;
 use super::stream::outbound::Lanes;
 use super::{Outgoing, Shared};
+use crate::channel::Dialer;
 
 /// The most messages in one frame.
 pub const MAX_BATCH_MESSAGES: usize = 1024;
@@ -160,11 +161,16 @@ impl State {
         let lanes = lanes.map_err(|reason| format!("{address}: {reason}"))?;
         metrics::counter!("esker_transport_connections_total").increment(streams.lanes as u64);
         tracing::debug!(store = self.store, %address, "connected to a store");
-        while_connected(self.send_on_lanes(lanes, &address), on_recovered).await
+        while_connected(self.send_on_lanes(lanes, &dialer, &address), on_recovered).await
     }
 
     /// Lets senders write to the lanes, until one of them breaks or the queue is closed.
-    async fn send_on_lanes(&self, lanes: Lanes, address: &str) -> Result<(), Broken> {
+    async fn send_on_lanes(
+        &self,
+        lanes: Lanes,
+        dialer: &Dialer,
+        address: &str,
+    ) -> Result<(), Broken> {
         let options = &self.shared.streams;
         let lanes = Arc::new(lanes);
         {
@@ -177,6 +183,7 @@ impl State {
         metrics::gauge!("esker_transport_peer_streams").increment(options.lanes as f64);
         let ended = tokio::select! {
             broken = lanes.run() => broken,
+            severed = dialer.severed(address) => Err(severed),
             () = self.queue.closed() => Ok(()),
         };
         *self.lanes.write() = None;

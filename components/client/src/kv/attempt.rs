@@ -69,6 +69,7 @@ impl KvClient {
         make: impl Fn(&Route) -> R,
         write_state: &mut WriteState,
     ) -> Result<(Arc<Route>, R::Response), ClientError> {
+        let _timer = self.time_request(R::CALL);
         let mut attempts = self.attempts(R::CALL, key.clone());
         loop {
             match self.try_region(at, routing_key, key, &make, &mut attempts, write_state).await {
@@ -313,7 +314,8 @@ impl KvClient {
 
     /// The transport to a store that is in this process or already connected.
     fn open_transport(&self, store: StoreId) -> Option<Transport<'_>> {
-        match self.shared.local.get(&store) {
+        // A store that has closed may have been started again, and is then behind its port.
+        match self.shared.local.get(&store).filter(|service| service.store_id() == store) {
             Some(service) => Some(Transport::Local(service)),
             None => self.shared.remote.open(store).map(Transport::Remote),
         }

@@ -10,13 +10,17 @@
 //! the operation hands to another task is not bound by it.
 
 use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
-use tokio::task::futures::TaskLocalFuture;
+use pin_project_lite::pin_project;
 use tokio::time::{Instant, timeout};
+use tracing::Span;
 
 use super::KvClient;
-use crate::error::{ClientError, waited_since};
+use crate::error::{ClientError, show, waited_since};
+use crate::txn::profile::Profile;
 
 /// For how long an operation may make no progress, retries included, unless
 /// [`with_deadline`](KvClient::with_deadline) sets a limit for the whole of it.
@@ -32,36 +36,85 @@ const TIMEOUT_PER_MIB: Duration = Duration::from_secs(2);
 const OVERDUE_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 tokio::task_local! {
-    static OPERATION: Operation;
+    /// When the running operation began, if its client has a fixed deadline.
+    static STARTED: Option<Instant>;
 }
 
-/// When an operation began, if its client has a fixed deadline.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Operation(Option<Instant>);
+/// One call of a program, with all its steps.
+#[derive(Clone, Debug)]
+pub(crate) struct Operation {
+    started: Option<Instant>,
+    profile: Option<Arc<Profile>>,
+    span: Span,
+}
 
 impl Operation {
-    /// Runs all steps of `work` under one deadline.
-    pub(crate) fn run<F: Future>(self, work: F) -> TaskLocalFuture<Operation, F> {
-        OPERATION.scope(self, work)
+    /// Makes the operation a `tracing` span. `key` is its first key, or empty if it has none.
+    pub(crate) fn named(self, name: &'static str, key: &[u8]) -> Self {
+        let span = tracing::debug_span!(
+            target: "esker::client",
+            "operation",
+            name,
+            key = (!key.is_empty()).then(|| tracing::field::display(show(key))),
+            start_ts = self.profile.as_deref().and_then(Profile::start_ts).map(|start| start.0),
+        );
+        Operation { span, ..self }
+    }
+
+    /// Runs all steps of `work` under one deadline. A transaction's profile learns of its error.
+    pub(crate) fn run<F>(self, work: F) -> Running<F> {
+        Running { work, operation: self }
+    }
+}
+
+pin_project! {
+    /// The future of [`Operation::run`]. An `async fn` would hold `work` twice.
+    pub(crate) struct Running<F> {
+        #[pin]
+        work: F,
+        operation: Operation,
+    }
+}
+
+impl<T, F: Future<Output = Result<T, ClientError>>> Future for Running<F> {
+    type Output = F::Output;
+
+    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<F::Output> {
+        let this = self.project();
+        let Operation { started, profile, span } = &*this.operation;
+        let _entered = span.enter();
+        let polled = STARTED.sync_scope(*started, || this.work.poll(cx));
+        if let (Poll::Ready(Err(error)), Some(profile)) = (&polled, profile) {
+            profile.note_failure(error);
+        }
+        polled
     }
 }
 
 impl KvClient {
     /// The operation that is running, or else one that begins now.
     pub(crate) fn operation(&self) -> Operation {
-        Operation(self.is_deadline_fixed.then(|| {
-            OPERATION.try_with(|running| running.0).ok().flatten().unwrap_or_else(Instant::now)
-        }))
+        let started = self.operation_start();
+        Operation { started, profile: self.profile.clone(), span: Span::none() }
+    }
+
+    /// When the operation began, if the client has a fixed deadline. All calls within one
+    /// [`run`](crate::TxnClient::run) are one operation, in whichever task they are made.
+    fn operation_start(&self) -> Option<Instant> {
+        self.is_deadline_fixed.then(|| {
+            let of_run = self.profile.as_deref().and_then(Profile::deadline_start);
+            of_run.or_else(|| STARTED.try_get().ok().flatten()).unwrap_or_else(Instant::now)
+        })
     }
 
     /// When the deadline started to count, for a step that begins now.
     pub(crate) fn deadline_start(&self) -> Instant {
-        self.operation().0.unwrap_or_else(Instant::now)
+        self.operation_start().unwrap_or_else(Instant::now)
     }
 
     /// The time until a fixed deadline; `None` if the client has none.
     pub(crate) fn time_left(&self) -> Option<Duration> {
-        self.operation().0.map(|started| self.deadline.saturating_sub(started.elapsed()))
+        self.operation_start().map(|started| self.deadline.saturating_sub(started.elapsed()))
     }
 
     /// Waits for a step that has a time limit of its own. Returns `None` if a fixed deadline passes first.
@@ -77,7 +130,7 @@ impl KvClient {
         &self,
         call: impl Future<Output = Result<T, ClientError>>,
     ) -> Result<T, ClientError> {
-        let Some(started) = self.operation().0 else { return call.await };
+        let Some(started) = self.operation_start() else { return call.await };
         let left = self.deadline.saturating_sub(started.elapsed());
         Box::pin(timeout(left, call)).await.unwrap_or_else(|_| {
             let failure = self.placement().search_failure_since(started);
@@ -92,6 +145,7 @@ impl KvClient {
     /// Adapts the client for background work, which a caller's short deadline must not end.
     pub(crate) fn for_background(mut self) -> Self {
         (self.deadline, self.is_deadline_fixed) = (DEFAULT_DEADLINE, false);
+        self.profile = None;
         self
     }
 }

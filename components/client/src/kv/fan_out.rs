@@ -67,6 +67,7 @@ impl KvClient {
         let Some(first) = left.first().map(|item| key(item).clone()) else {
             return done;
         };
+        let _timer = self.time_request(R::CALL);
         let mut attempts = self.attempts(R::CALL, first);
         // Whether the call ends as soon as the requests in flight have completed.
         let ending = AtomicBool::new(false);

@@ -179,7 +179,7 @@ impl Leader {
             return Err(ClientError::no_endpoints());
         }
         for address in &endpoints {
-            dialer.endpoint(address)?;
+            dialer.endpoint(address).map_err(ClientError::bad_address)?;
         }
         let started = Instant::now();
         let mut backoff = Backoff::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY);

@@ -29,6 +29,7 @@ use futures_util::future::BoxFuture;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use tokio::time::Instant;
 
+use super::profile::LockWaitReport;
 use super::{TxnClient, failure};
 use crate::error::{ClientError, waited_since};
 use crate::kv::{KvClient, RegionRequest};
@@ -477,6 +478,7 @@ pub(super) struct LockWaiter {
     limit: Duration,
     backoff: Backoff,
     late_rounds: u32,
+    report: LockWaitReport,
 }
 
 impl LockWaiter {
@@ -487,7 +489,9 @@ impl LockWaiter {
             limit = limit.min(left - left / 8);
         }
         let backoff = Backoff::new(MIN_LOCK_BACKOFF, MAX_LOCK_BACKOFF);
-        LockWaiter { started: Instant::now(), limit, backoff, late_rounds: 0 }
+        let started = Instant::now();
+        let report = LockWaitReport::new(kv, started);
+        LockWaiter { started, limit, backoff, late_rounds: 0, report }
     }
 
     pub(super) fn left(&self) -> Duration {
@@ -501,7 +505,8 @@ impl LockWaiter {
     }
 
     /// Fails if the time is over.
-    pub(super) fn check(&self, lock: &LockInfo) -> Result<(), ClientError> {
+    pub(super) fn check(&mut self, lock: &LockInfo) -> Result<(), ClientError> {
+        self.report.note_blocked(lock);
         if !self.left().is_zero() {
             return Ok(());
         }

@@ -52,7 +52,8 @@ impl Client {
         if let Some((_, channel)) = cached.as_ref().filter(|(known, _)| *known == address) {
             return Ok(channel.clone());
         }
-        let channel = self.placement.dialer().connect_lazy(&address)?;
+        let channel =
+            self.placement.dialer().connect_lazy(&address).map_err(ClientError::bad_address)?;
         *cached = Some((address, channel.clone()));
         Ok(channel)
     }

@@ -95,6 +95,13 @@ impl Shutdown {
         let _ = self.done.set(());
     }
 
+    /// Like [`run`](Self::run), but calls in flight get no grace period.
+    pub async fn kill(&self) {
+        self.server.abort();
+        self.begin();
+        self.run().await;
+    }
+
     async fn release(&self) {
         // Report the stop first, so that clients that watch the health turn to other nodes while
         // calls still succeed.

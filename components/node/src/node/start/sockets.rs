@@ -31,13 +31,14 @@ impl Sockets {
         builder.join = addresses.join.iter().map(Address::to_string).collect();
         // If the caller gave a socket, or the system chooses the port, no other node can know the
         // address.
-        let is_findable = builder.listener.is_none() && addresses.listen.port() != 0;
+        let is_findable = builder.listener.lock().is_none() && addresses.listen.port() != 0;
         let listener = builder.bind().await?;
         let bound = builder.bound(&listener)?;
         addresses.recognise(bound, builder.roles.map(|roles| roles.placement)).await?;
         let address = addresses.own(bound).to_string();
         builder.load_certificates()?;
-        let dialer = builder.secure(&address, bound)?;
+        let dialer =
+            builder.secure(&address, bound)?.with_faults(builder.local_transport.faults.clone());
         let probes = match builder.settings.probe_listen.clone() {
             Some(listen) => Some(ProbePort::bind(&listen, &address, builder).await?),
             None => None,
