@@ -13,7 +13,6 @@
 //! `max_ts`.
 
 use std::collections::BTreeMap;
-use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::SeqCst};
 
@@ -34,7 +33,7 @@ use super::ts_cache::{ReadMark, TsCache};
 
 const SHARDS: usize = 16;
 
-type Shard = RwLock<BTreeMap<Bytes, Arc<Pending>>>;
+type Shard = RwLock<BTreeMap<(Bytes, u64), Arc<Pending>>>;
 
 #[derive(Default)]
 pub(super) struct LockTable {
@@ -42,8 +41,8 @@ pub(super) struct LockTable {
     reads: TsCache,
     /// The number of commands that have keys in the table, or are about to add them.
     writers: AtomicUsize,
-    /// Keyed by stored key. A command holds the latches of its keys for as long as they are in the
-    /// table.
+    next_id: AtomicU64,
+    /// Keyed by stored key and command. Commands that share a log entry may have the same key.
     shards: [Shard; SHARDS],
     /// The commands that have published ranges.
     with_ranges: RwLock<Vec<Arc<Pending>>>,
@@ -51,6 +50,7 @@ pub(super) struct LockTable {
 
 /// A prewrite that is decided but not yet applied.
 struct Pending {
+    id: u64,
     lock: Lock,
     /// Overrides the value in `lock`. It is raised once more when all keys are in the table.
     min_commit_ts: AtomicU64,
@@ -140,11 +140,11 @@ impl LockTable {
         let (least, writer) = (lock.min_commit_ts, lock.start_ts);
         let min_commit_ts =
             AtomicU64::new(if is_exact { least } else { least.max(above_reads()) }.0);
-        let pending = Arc::new(Pending { lock, min_commit_ts, keys, ranges, done: SetOnce::new() });
+        let id = self.next_id.fetch_add(1, SeqCst);
+        let pending =
+            Arc::new(Pending { id, lock, min_commit_ts, keys, ranges, done: SetOnce::new() });
         for key in &pending.keys {
-            let previous =
-                self.shard(&key.stored).write().insert(key.stored.clone(), pending.clone());
-            debug_assert!(previous.is_none(), "{key:?} is published by two commands at once");
+            self.shard(&key.stored).write().insert((key.stored.clone(), id), pending.clone());
         }
         if !pending.ranges.is_empty() {
             self.with_ranges.write().push(pending.clone());
@@ -205,30 +205,30 @@ impl LockTable {
 
     fn blocking(&self, ts: Timestamp, span: Span<'_>) -> Vec<(Bytes, Arc<Pending>)> {
         let mut found: Vec<(Bytes, Arc<Pending>)> = Vec::new();
-        let mut visit = |(key, pending): (&Bytes, &Arc<Pending>)| {
-            let is_known = found.last().is_some_and(|(_, last)| Arc::ptr_eq(last, pending));
+        let mut visit = |key: &Bytes, pending: &Arc<Pending>| {
+            let is_known = found.last().is_some_and(|(_, last)| last.id == pending.id);
             if pending.min_commit_ts() <= ts && !is_known {
                 found.push((key.clone(), pending.clone()));
             }
         };
+        let first_of = |key: &Bytes| (key.clone(), 0);
         match span {
             Span::Keys(keys) => {
-                for key in keys {
-                    self.shard(&key.stored)
-                        .read()
-                        .get_key_value(&key.stored)
-                        .into_iter()
-                        .for_each(&mut visit);
+                for Key { stored, .. } in keys {
+                    let shard = self.shard(stored).read();
+                    let writers =
+                        shard.range(first_of(stored)..).take_while(|((key, _), _)| key == stored);
+                    writers.for_each(|(_, pending)| visit(stored, pending));
                 }
             }
             Span::Ranges(ranges) => {
                 for shard in &self.shards {
                     let shard = shard.read();
                     for range in ranges {
-                        let end = range.end().map_or(Bound::Unbounded, Bound::Excluded);
-                        shard
-                            .range::<Bytes, _>((Bound::Included(range.start()), end))
-                            .for_each(&mut visit);
+                        let writers = shard
+                            .range(first_of(range.start())..)
+                            .take_while(|((key, _), _)| range.is_above(key));
+                        writers.for_each(|((key, _), pending)| visit(key, pending));
                     }
                 }
             }
@@ -244,7 +244,7 @@ impl LockTable {
                         read.map(|read| read.start().max(range.start()))
                     }
                 };
-                first.into_iter().for_each(|first| visit((first, pending)));
+                first.into_iter().for_each(|first| visit(first, pending));
             }
         }
         found
@@ -260,14 +260,10 @@ impl Published {
 impl Drop for Published {
     fn drop(&mut self) {
         for key in &self.pending.keys {
-            let removed = self.locks.shard(&key.stored).write().remove(&key.stored);
-            debug_assert!(
-                removed.is_some_and(|removed| Arc::ptr_eq(&removed, &self.pending)),
-                "{key:?} changed owner in the lock table"
-            );
+            self.locks.shard(&key.stored).write().remove(&(key.stored.clone(), self.pending.id));
         }
         if !self.pending.ranges.is_empty() {
-            self.locks.with_ranges.write().retain(|other| !Arc::ptr_eq(other, &self.pending));
+            self.locks.with_ranges.write().retain(|other| other.id != self.pending.id);
         }
         let writers = self.locks.writers.fetch_sub(1, SeqCst);
         assert!(writers > 0, "every published command is counted");

@@ -56,7 +56,7 @@ has_errors! {
     GetResponse BatchGetResponse ScanResponse CommitResponse CleanupResponse BatchRollbackResponse
     ScanLockResponse ResolveLockResponse GcResponse CheckTxnStatusResponse TxnHeartBeatResponse
     CheckSecondaryLocksResponse => |it| it.error.as_deref().cloned().into_iter().collect();
-    PrewriteResponse PessimisticLockResponse PessimisticRollbackResponse SplitRegionResponse
+    ValidateResponse PrewriteResponse PessimisticLockResponse PessimisticRollbackResponse SplitRegionResponse
         => |it| it.errors.clone();
     RawPutResponse RawGetResponse RawCasResponse DeleteRangeResponse UnsafeDestroyRangeResponse
     RawBatchPutResponse RawDeleteResponse RawBatchDeleteResponse RawDeleteRangeResponse
@@ -72,6 +72,13 @@ fn message(text: &str) -> Vec<KeyError> {
 
 /// The name of the field that clients act on.
 pub fn kind(error: &KeyError) -> &'static str {
+    // Esker's own errors also have a text in `abort`, for other clients.
+    let own = [
+        (error.not_an_integer.is_some(), "not_an_integer"),
+        (error.overflow.is_some(), "overflow"),
+        (error.commit_ts_unavailable.is_some(), "commit_ts_unavailable"),
+    ];
+    let abort = own.into_iter().find(|(is_set, _)| *is_set).map_or("abort", |(_, name)| name);
     let kinds = [
         (error.locked.is_some(), "locked"),
         (error.conflict.is_some(), "conflict"),
@@ -82,7 +89,7 @@ pub fn kind(error: &KeyError) -> &'static str {
         (error.assertion_failed.is_some(), "assertion_failed"),
         (error.primary_mismatch.is_some(), "primary_mismatch"),
         (error.txn_lock_not_found.is_some(), "txn_lock_not_found"),
-        (!error.abort.is_empty(), "abort"),
+        (!error.abort.is_empty(), abort),
     ];
     let set: Vec<_> = kinds.into_iter().filter(|(is_set, _)| *is_set).collect();
     assert_eq!(set.len(), 1, "{error:?}");

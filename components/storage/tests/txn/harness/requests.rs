@@ -115,6 +115,30 @@ impl Txn {
         PrewriteRequest { try_one_pc: true, ..self.prewrite(mutations) }
     }
 
+    /// A one-phase commit at exactly `exact_commit_ts`.
+    pub fn exactly_at(&self, exact_commit_ts: u64, mutations: &[Mutation]) -> PrewriteRequest {
+        PrewriteRequest { exact_commit_ts, ..self.one_phase(mutations) }
+    }
+
+    /// What the transaction has read at its start: keys, and ranges such as `a..c` or `a..`.
+    pub fn reads(&self, read: &[&str]) -> ReadSet {
+        let mut reads = ReadSet { read_ts: self.start, ..ReadSet::default() };
+        for one in read {
+            match one.split_once("..") {
+                Some((start, end)) => {
+                    reads.ranges.push(KeyRange { start_key: bytes(start), end_key: bytes(end) });
+                }
+                None => reads.keys.push(bytes(one)),
+            }
+        }
+        reads
+    }
+
+    pub fn validate(&self, read: &[&str], commit_version: u64) -> ValidateRequest {
+        let (start_version, reads) = (self.start, Some(self.reads(read)));
+        ValidateRequest { start_version, commit_version, reads, context: None }
+    }
+
     /// A lock request that does not wait.
     pub fn lock(&self, keys: &[&str]) -> PessimisticLockRequest {
         PessimisticLockRequest {
