@@ -9,6 +9,7 @@
 //! | read and write raw keys | [`KvClient`], from [`Node::client`] or [`PlacementClient::client`] |
 //! | run transactions | [`TxnClient`], from [`Node::txn_client`] or [`PlacementClient::txn_client`] |
 //! | scan a range, and build ordered keys | [`Scan`], [`IntoKeyRange`], [`prefix`], [`tuple`](mod@tuple) |
+//! | run code next to the data | [`NodeBuilder::function`] and [`Snapshot::call`] |
 //! | follow the changes of a range | [`watch`] |
 //! | split and merge regions, move replicas and leaders | [`AdminClient`] |
 //! | take locks and elect leaders | `concurrency`, behind the feature `etcd` |
@@ -54,9 +55,9 @@ pub use esker_client::{
     AdminClient, ClientError, ErrorKind, IntoKeyRange, KvClient, PlacementClient, RegionInfo, Scan,
     Snapshot, Transaction, TxnClient, TxnOptions,
     admin::{Scattered, SplitAt, StoreInfo},
-    kv::{KeyTtl, Pair, Swap},
+    kv::{KeyTtl, Pair, Partition, Replica, Swap},
     prefix,
-    txn::{Collected, LockWait, Resolved, TxnStats},
+    txn::{Collected, FunctionFailure, LockWait, Resolved, Results, TxnStats},
 };
 #[doc(inline)]
 pub use esker_model::{

@@ -12,6 +12,8 @@ use esker_rpc::address::AddressError;
 use esker_rpc::proto::pdpb::ErrorType;
 use tokio::time::Instant;
 
+use crate::txn::FunctionFailure;
+
 /// The class of an error, for a program that decides how to handle it.
 ///
 /// Later releases add kinds, and may give an error a more specific kind than it has now.
@@ -187,6 +189,17 @@ pub enum ClientError {
         reason: String,
     },
 
+    /// A function that a node runs has failed, and its call has ended.
+    #[error("the function {name:?} failed on the rows from key {shown}: {failure}", shown = show(.key))]
+    Function {
+        /// The function's name.
+        name: String,
+        /// The key at which the failed run began.
+        key: Bytes,
+        /// What happened.
+        failure: FunctionFailure,
+    },
+
     /// A request is too large for a store. A write must fit in one log entry, which holds up to
     /// 8 MiB of keys and values, counting 32 more bytes for each pair.
     #[error("{call} is too large for region {region} ({size} bytes): send less at once")]
@@ -322,6 +335,8 @@ impl ClientError {
             | Self::RolledBack { .. } => ErrorKind::Conflict,
             Self::AlreadyExists { .. } => ErrorKind::AlreadyExists,
             Self::TxnRefused { .. } | Self::RegionRefused { .. } => ErrorKind::Refused,
+            Self::Function { failure: FunctionFailure::Unknown, .. } => ErrorKind::NotFound,
+            Self::Function { .. } => ErrorKind::Refused,
             Self::TooLarge { .. } | Self::KeyOutside { .. } => ErrorKind::InvalidInput,
             Self::Deadline { .. } | Self::PlacementUnreachable { .. } => ErrorKind::Unavailable,
             Self::NoStore { .. } | Self::NoSuchRegion { .. } => ErrorKind::NotFound,
@@ -352,6 +367,7 @@ impl ClientError {
             | Self::RolledBack { key, .. }
             | Self::AlreadyExists { key }
             | Self::TxnRefused { key, .. }
+            | Self::Function { key, .. }
             | Self::KeyOutside { key, .. } => Some(key),
             Self::Other { key, .. } => key.as_ref(),
             _ => None,

@@ -28,6 +28,7 @@ mod local;
 mod lookup;
 mod ops;
 mod page;
+mod partitions;
 mod ranges;
 mod replica;
 mod request;
@@ -69,6 +70,7 @@ pub use batch::{MAX_IN_FLIGHT, MAX_REQUESTS_PER_BATCH};
 pub use cache::MAX_CACHED_REGIONS;
 pub use deadline::DEFAULT_DEADLINE;
 pub use ops::{KeyTtl, Pair, Swap};
+pub use partitions::{Partition, Replica};
 
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(5);
 const MAX_RETRY_DELAY: Duration = Duration::from_millis(500);

@@ -11,6 +11,7 @@
 //! | `profile` | where a transaction's time goes |
 //! | `autocommit` | writes of one key that are whole transactions |
 //! | `snapshot`, `cursor` | reads at a timestamp, and the position of a scan among the regions |
+//! | `functions` | counts, and calls of functions next to the data |
 //! | `pessimistic` | locks that are taken before the commit, and the heartbeat that keeps them |
 //! | `commit` | the three commit protocols, and the outcome of a failed commit |
 //! | `second_phase` | the commit of secondaries, shared among transactions under load |
@@ -36,6 +37,7 @@ mod cursor;
 mod escalation;
 mod faults;
 mod foreign;
+mod functions;
 mod gc;
 mod inspect;
 mod pessimistic;
@@ -66,6 +68,7 @@ pub(crate) use clients::TxnClients;
 pub use commit::{MAX_ASYNC_KEY_BYTES, MAX_ASYNC_KEYS};
 #[doc(hidden)]
 pub use foreign::ForeignReader;
+pub use functions::{FunctionFailure, Results};
 pub use gc::Collected;
 pub use inspect::{Change, History, Lock, Version};
 pub use pessimistic::MAX_LOCK_LIFE;

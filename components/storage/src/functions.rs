@@ -18,7 +18,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use esker_model::Feature;
+use esker_model::{Feature, Timestamp};
 use esker_rpc::admission::responses::ResponsePermit;
 use esker_rpc::limits::MAX_ARGUMENT_BYTES;
 use esker_rpc::proto::functionpb::failure::Cause;
@@ -30,6 +30,7 @@ use prost::Message;
 
 pub use self::call::Call;
 use self::threads::Threads;
+use crate::reads::reserve_now;
 use crate::txn::reads::scan::rows::Rows;
 use crate::{Storage, StorageError};
 
@@ -102,8 +103,7 @@ pub(crate) async fn run(
     request: CallRequest,
     caller: Caller,
 ) -> Result<(CallResponse, ResponsePermit), StorageError> {
-    let CallRequest { context, function: name, argument, start_key, end_key, version, key_only } =
-        request;
+    let CallRequest { context, function: name, argument, start_key, end_key, version } = request;
     let region = storage.target(context.as_ref())?.region;
     storage.store().features().require(Feature::Functions)?;
     if argument.len() > MAX_ARGUMENT_BYTES {
@@ -120,6 +120,7 @@ pub(crate) async fn run(
     let is_in_keyspace = context.as_ref().is_some_and(|it| it.api_version() == ApiVersion::V2);
     let prefix = start_key.get(..KEYSPACE_PREFIX_BYTES).filter(|_| is_in_keyspace);
     let prefix = prefix.map(Bytes::copy_from_slice).unwrap_or_default();
+    let key_only = name.is_none();
     let scan = ScanRequest { context, start_key, end_key, version, key_only, ..Default::default() };
     // Only this request owns the rows, so a function that never returns pins no view.
     let rows = Arc::new(Mutex::new(Rows::open(storage, scan, threads::RUN_SLICE).await?));
@@ -133,10 +134,10 @@ pub(crate) async fn run(
     };
     drop(rows);
     record_outcome(label, &response);
-    storage.end_read(region, esker_model::Timestamp(version)).await?;
+    storage.end_read(region, Timestamp(version)).await?;
     let bytes = response.encoded_len() + size_of_val(&response.results[..]);
     let mut reservation = storage.reserve_response(caller.connection);
-    crate::reads::reserve_now(&mut reservation, bytes)?;
+    reserve_now(&mut reservation, bytes)?;
     Ok((response, reservation.finish(bytes)))
 }
 

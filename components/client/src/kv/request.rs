@@ -6,6 +6,7 @@ use esker_rpc::proto::bulkpb::{
     RawExportResponse, RawIngestRequest, RawIngestResponse,
 };
 use esker_rpc::proto::errorpb;
+use esker_rpc::proto::functionpb::{CallRequest, CallResponse};
 use esker_rpc::proto::kvrpcpb::*;
 use esker_rpc::service::Procedure;
 use prost::Message;
@@ -177,6 +178,11 @@ transactional!(TxnHeartBeatRequest -> TxnHeartBeatResponse, "heartbeat", Step);
 transactional!(CheckTxnStatusRequest -> CheckTxnStatusResponse, "status check", Step);
 transactional!(CheckSecondaryLocksRequest -> CheckSecondaryLocksResponse, "lock check", Step);
 transactional!(ResolveLockRequest -> ResolveLockResponse, "lock resolution", Step);
+// The allowance for other responses also lets an attempt outlast the time limit of a function.
+region_request!(
+    CallRequest -> CallResponse, "call", Read, |_| String::new();
+    form Transactional => response_bytes 3 << 20
+);
 region_request!(
     ExportRequest -> ExportResponse, "export", Read, |r| r.error.clone();
     form Transactional => response_bytes EXPORT_BYTES_IN_FLIGHT

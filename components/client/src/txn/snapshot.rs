@@ -205,7 +205,7 @@ impl Snapshot {
         Pages { snapshot: self.clone(), known: KnownTxns::default() }
     }
 
-    async fn sync_with_oracle(&self) -> Result<(), ClientError> {
+    pub(super) async fn sync_with_oracle(&self) -> Result<(), ClientError> {
         // A closed timestamp was issued by placement, so it needs no check there. A recent
         // timestamp is read at the leader.
         let at = UNIX_EPOCH + Duration::from_millis(self.at.physical());
@@ -285,22 +285,22 @@ struct KnownTxns {
 }
 
 /// One read, and the locks that block it.
-struct Read<'a> {
+pub(super) struct Read<'a> {
     snapshot: &'a Snapshot,
     call: &'static str,
     known: KnownTxns,
     locks: Vec<LockInfo>,
     /// Created when the read meets its first lock.
-    waiter: Option<LockWaiter>,
+    pub(super) waiter: Option<LockWaiter>,
 }
 
 impl<'a> Read<'a> {
-    fn new(snapshot: &'a Snapshot, call: &'static str) -> Self {
+    pub(super) fn new(snapshot: &'a Snapshot, call: &'static str) -> Self {
         let (known, locks) = Default::default();
         Read { snapshot, call, known, locks, waiter: None }
     }
 
-    fn context(&self) -> Context {
+    pub(super) fn context(&self) -> Context {
         let KnownTxns { unseen, seen } = &self.known;
         let unseen = || self.snapshot.ignored.as_deref().into_iter().chain(unseen);
         Context {
@@ -315,7 +315,11 @@ impl<'a> Read<'a> {
     }
 
     /// Notes a lock and returns its key. Any other error ends the read.
-    fn note_lock(&mut self, asked: &[u8], mut error: KeyError) -> Result<Bytes, ClientError> {
+    pub(super) fn note_lock(
+        &mut self,
+        asked: &[u8],
+        mut error: KeyError,
+    ) -> Result<Bytes, ClientError> {
         let Some(lock) = error.locked.take() else { return Err(failure(self.call, asked, error)) };
         let key = lock.key.clone();
         self.locks.push(*lock);
@@ -323,7 +327,7 @@ impl<'a> Read<'a> {
     }
 
     /// Waits until it is worth reading the locked keys again.
-    async fn resolve_pending_locks(&mut self) -> Result<(), ClientError> {
+    pub(super) async fn resolve_pending_locks(&mut self) -> Result<(), ClientError> {
         // Boxed, because this rare and large future would otherwise enlarge that of every read.
         match self.locks.first().cloned() {
             Some(first) => Box::pin(self.resolve_and_wait(first)).await,
