@@ -592,6 +592,47 @@ async fn a_read_of_several_keys_that_is_refused_returns_no_data() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_malformed_read_set_is_refused_and_nothing_is_committed() {
+    use esker_rpc::limits::MAX_READ_SET_ENTRIES;
+    use esker_rpc::proto::kvrpcpb::{Mutation, PrewriteRequest, ReadSet, ValidateRequest};
+
+    let (cluster, operator) = one_store().await;
+    let (mut raw, db) =
+        (Raw::connect(&operator).await, cluster.txn_client().await.expect("a client"));
+    let now = async || db.timestamp().await.expect("a timestamp");
+    let (start_version, commit_version) = (now().await.0, now().await.0);
+    let of_keys = |keys| ReadSet { read_ts: start_version, keys, ranges: Vec::new() };
+    let backward = KeyRange { start_key: "c".into(), end_key: "b".into() };
+    for (reads, words) in [
+        (of_keys(vec!["key".into(); MAX_READ_SET_ENTRIES + 1]), "the limit is 16384"),
+        (of_keys(vec![vec![b'k'; MAX_KEY + 1].into()]), "8192"),
+        (ReadSet { ranges: vec![backward], ..of_keys(Vec::new()) }, "ends before its start"),
+        (ReadSet { read_ts: 0, ..of_keys(vec!["b".into()]) }, "a timestamp is 0"),
+        (ReadSet { read_ts: u64::MAX, ..of_keys(vec!["b".into()]) }, "cannot commit at"),
+    ] {
+        let prewrite = PrewriteRequest {
+            context: Some(raw.context()),
+            mutations: vec![Mutation { key: "b".into(), ..Default::default() }],
+            primary_lock: "b".into(),
+            start_version,
+            try_one_pc: true,
+            exact_commit_ts: commit_version,
+            reads: Some(Box::new(reads.clone())),
+            ..Default::default()
+        };
+        let (context, reads) = (Some(raw.context()), Some(reads));
+        let validate = ValidateRequest { context, start_version, commit_version, reads };
+        let validated = raw.client.kv_validate(validate).await.expect("a response").into_inner();
+        let written = raw.client.kv_prewrite(prewrite).await.expect("a response").into_inner();
+        for errors in [validated.errors, written.errors] {
+            assert!(errors.len() == 1 && errors[0].abort.contains(words), "{words}: {errors:?}");
+        }
+    }
+    assert_eq!(db.snapshot(now().await).get("b").await.expect("a read"), None);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_client_of_another_cluster_is_refused_whatever_it_asks() {
     let (cluster, operator) = one_store().await;
     let mut raw = Raw::connect(&operator).await;

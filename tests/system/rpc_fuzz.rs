@@ -7,6 +7,7 @@
 mod floods;
 mod http;
 mod tools;
+mod transactions;
 
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -691,8 +692,10 @@ async fn send_mutated_requests() {
         calls.extend(tools::calls(cluster, region));
     }
     calls.extend(operator_calls(last));
+    let now = node.txn_client().await.expect("a client").timestamp().await.expect("a timestamp");
     for _ in 0..4 {
         calls.extend(client_calls(last));
+        calls.extend(transactions::calls(last, now));
     }
 
     let channel = channel(node.address());

@@ -7,6 +7,7 @@ mod cleanup;
 mod conflicts;
 mod dead;
 mod model;
+mod serializable;
 
 use std::ops::Range;
 

@@ -35,7 +35,13 @@ fn trespasses(context: &Context, own: &Bytes, other: &Bytes) -> Vec<Request> {
     let pairs = both().into_iter().map(|key| KvPair { key, ..Default::default() }).collect();
     let (low, high) = (|| own().min(other()), || own().max(other()));
     let range = |start_key, end_key| vec![KeyRange { start_key, end_key }];
+    let reads = || ReadSet { keys: both(), ..Default::default() };
+    let deleted = || vec![RangeMutation { start_key: low(), end_key: high(), op: Op::Del.into() }];
     requests! {
+        ValidateRequest { reads: Some(reads()) }
+        PrewriteRequest { primary_lock: own(), reads: Some(Box::new(reads())) }
+        PrewriteRequest { primary_lock: own(), ranges: deleted() }
+        PessimisticLockRequest { primary_lock: own(), ranges: deleted() }
         GetRequest { key: other() }
         BatchGetRequest { keys: both() }
         ScanRequest { start_key: low(), end_key: high(), limit: 9 }

@@ -22,7 +22,12 @@ pub fn calls(region: &RegionInfo, now: Timestamp) -> Vec<Call> {
         PrewriteRequest {
             context: context.clone(),
             primary_lock: key.clone(),
-            mutations: vec![Mutation { op: op.into(), key, value: "1".into(), ..Default::default() }],
+            mutations: vec![Mutation {
+                op: op.into(),
+                key,
+                value: "1".into(),
+                ..Default::default()
+            }],
             start_version: now.0 - age,
             lock_ttl: 1,
             try_one_pc: true,
@@ -32,7 +37,8 @@ pub fn calls(region: &RegionInfo, now: Timestamp) -> Vec<Call> {
     };
     let mut expiring = prewrite(1, Op::Put);
     expiring.mutations[0].ttl_ms = 1;
-    let range = RangeMutation { start_key: "z-d".into(), end_key: "z-e".into(), op: Op::Del.into() };
+    let range =
+        RangeMutation { start_key: "z-d".into(), end_key: "z-e".into(), op: Op::Del.into() };
     let prewrites = [
         expiring,
         PrewriteRequest { reads: Some(Box::new(reads.clone())), ..prewrite(2, Op::Put) },

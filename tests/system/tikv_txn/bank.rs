@@ -25,7 +25,7 @@ fn balance(value: &[u8]) -> i64 {
 
 /// Fails the test unless another transaction was in the way.
 #[track_caller]
-fn assert_contention(error: &Error) {
+pub fn assert_contention(error: &Error) {
     let is_contention = |cause: &&Error| match cause {
         // The last is for a lock that came before its primary. The client does not wait for that.
         Error::KeyError(error) => {

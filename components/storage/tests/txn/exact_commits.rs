@@ -261,7 +261,10 @@ fn a_malformed_exact_commit_is_refused() {
     let (t, at, write) = (c.begin("k"), c.ts(), [put("k", "1")]);
     s.aborts(t.exactly_at(t.start, &write), "not after its start");
     s.aborts(required(t.one_phase(&write)), "can require it");
-    s.aborts(PrewriteRequest { try_one_pc: false, ..with_reads(&t, &["a"], at, "k") }, "carry reads");
+    s.aborts(
+        PrewriteRequest { try_one_pc: false, ..with_reads(&t, &["a"], at, "k") },
+        "carry reads",
+    );
     s.aborts(with_reads(&t, &["a"], 0, "k"), "carry reads");
     s.aborts(with_reads(&t, &["z..a"], at, "k"), "ends before its start");
     for far in [at + Timestamp::new(60_000, 0).0, MAX] {
