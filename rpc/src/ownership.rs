@@ -31,7 +31,7 @@ fn mode(keys: Keys) -> u8 {
 }
 
 /// The first key of a keyspace, as its clients write it.
-fn prefix(keys: Keys, id: u32) -> [u8; 4] {
+pub fn prefix(keys: Keys, id: u32) -> [u8; 4] {
     ((u32::from(mode(keys)) << 24) + id).to_be_bytes()
 }
 

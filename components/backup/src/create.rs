@@ -118,6 +118,7 @@ pub async fn create(
     location: &Location,
     options: &CreateOptions,
 ) -> Result<Created> {
+    client.kv().check_outside_keyspace()?;
     let session = Session {
         client: BulkClient::new(client.clone()),
         rate: options.rate.clone(),

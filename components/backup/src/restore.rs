@@ -110,6 +110,7 @@ pub async fn restore(
     location: &Location,
     options: &RestoreOptions,
 ) -> Result<Restored> {
+    client.kv().check_outside_keyspace()?;
     let session = session(client, options);
     session.progress.begin("checking", None);
     await_first_region(&session.client).await;
@@ -209,6 +210,7 @@ pub async fn abort_restore(
     location: &Location,
     options: &RestoreOptions,
 ) -> Result<Totals> {
+    client.kv().check_outside_keyspace()?;
     let session = session(client, options);
     let (target, _) = Box::pin(choose::choose(&session, location, options)).await?;
     let Some(mark) = find_mark(&session, &target).await? else {

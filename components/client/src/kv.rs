@@ -24,6 +24,7 @@ mod deadline;
 mod dedup;
 mod direct;
 mod fan_out;
+mod keyspace;
 mod local;
 mod lookup;
 mod ops;
@@ -35,6 +36,7 @@ mod request;
 mod routing;
 mod scan;
 mod send_error;
+mod split;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -61,10 +63,11 @@ pub(crate) use deadline::{Operation, attempt_timeout};
 pub(crate) use dedup::{WriteState, unknown};
 pub(crate) use direct::NoResponse;
 pub(crate) use fan_out::FanOut;
+pub(crate) use keyspace::Keyspace;
 pub(crate) use lookup::At;
 pub(crate) use ops::{MAX_SCAN_PAGE, after};
 pub(crate) use page::{MAX_PAGE_BYTES, is_last_page, unread_keys};
-pub(crate) use request::{MAX_INGEST_BYTES, RegionRequest};
+pub(crate) use request::{Form, MAX_INGEST_BYTES, RegionRequest};
 
 pub use batch::{MAX_IN_FLIGHT, MAX_REQUESTS_PER_BATCH};
 pub use cache::MAX_CACHED_REGIONS;
@@ -156,8 +159,7 @@ pub struct KvClient {
     /// Whether the deadline bounds a whole operation, and not the time without progress.
     is_deadline_fixed: bool,
     pub(crate) scan_page: u32,
-    /// The keyspace that requests name, in API v2. Keys carry its prefix already.
-    pub(crate) keyspace: Option<u32>,
+    pub(crate) keyspace: Option<Keyspace>,
     /// The part of Esker on whose behalf requests are made.
     pub(crate) requester: Requester,
     /// The record of the transaction for which requests are made.

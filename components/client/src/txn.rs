@@ -40,6 +40,7 @@ mod foreign;
 mod functions;
 mod gc;
 mod inspect;
+mod keyspace;
 mod pessimistic;
 pub(crate) mod profile;
 mod regions;
@@ -169,7 +170,8 @@ impl TxnClient {
     #[doc(hidden)]
     #[must_use]
     pub fn on_behalf_of(mut self, requester: Requester) -> Self {
-        self.kv.requester = requester;
+        // Such a part works on the whole cluster, with keys as they are on the wire.
+        (self.kv.requester, self.kv.keyspace) = (requester, None);
         // Gathered commits are sent by any client that shares them, so clients with different
         // rights must not share them.
         self.gathering = Arc::default();

@@ -142,7 +142,7 @@ const METHODS: &[(&str, Rule, &str)] = &[
 
     ("keyspacepb.Keyspace", plain(Need::Read), "LoadKeyspace LookupKeyspace LoadKeyspaceByID"),
     ("keyspacepb.Keyspace", plain(Need::Metadata), "GetAllKeyspaces WatchKeyspaces"),
-    ("keyspacepb.Keyspace", audited(Need::Admin), "UpdateKeyspaceState"),
+    ("keyspacepb.Keyspace", audited(Need::Admin), "CreateKeyspace UpdateKeyspaceState"),
     ("meta_storagepb.MetaStorage", plain(Need::Read), "Get"),
     ("meta_storagepb.MetaStorage", audited(Need::SafePoint), "Put"),
 

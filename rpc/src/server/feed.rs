@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use esker_model::memcomparable::first_key_from;
 use futures_util::{StreamExt as _, stream};
 use prost::Message as _;
 use tokio::time::Instant;
@@ -49,10 +50,17 @@ impl<S: StoreService> Feed for FeedService<S> {
         let access = Access::of(request.extensions());
         let connection = connection_quota(request.extensions());
         let mut request = request.into_inner();
-        request.keyspace_id = access.keys().and_then(KeyScope::keyspace_id);
+        request.keyspace_id = access.keys().map_or(request.keyspace_id, KeyScope::keyspace_id);
         // The store refuses a step whose range is not its session's, and a span outside that range.
-        let kind = if request.is_raw { KeyKind::Raw } else { KeyKind::Txn };
-        access.check_range(kind, &request.start_key, &request.end_key)?;
+        let (start, end) = (&request.start_key, &request.end_key);
+        match (request.is_raw, request.keyspace_id) {
+            (false, _) => access.check_range(KeyKind::Txn, start, end)?,
+            (true, None) => access.check_range(KeyKind::Raw, start, end)?,
+            // Raw keys are watched as they are stored, which in a keyspace is encoded.
+            (true, Some(_)) => {
+                access.check_range(KeyKind::KeyspaceRaw, &first_key_from(start), &first_key_from(end))?;
+            }
+        }
         let caller = Caller { connection, ..Caller::default() };
         let mut call = Call {
             store: self.0.clone(),

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use esker_client::RegionInfo;
 use esker_rpc::proto::esker as wire;
-use esker_rpc::proto::keyspacepb::{LookupKeyspaceRequest, UpdateKeyspaceStateRequest};
+use esker_rpc::proto::keyspacepb::{CreateKeyspaceRequest, LookupKeyspaceRequest, UpdateKeyspaceStateRequest};
 use esker_rpc::proto::metapb::StoreLabel;
 use esker_rpc::proto::pdpb::*;
 
@@ -137,6 +137,10 @@ pub fn calls(cluster_id: u64, region: &RegionInfo) -> Vec<Call> {
         one(
             "/keyspacepb.Keyspace/LookupKeyspace",
             LookupKeyspaceRequest { header: header(), name: "DEFAULT".into() },
+        ),
+        one(
+            "/keyspacepb.Keyspace/CreateKeyspace",
+            CreateKeyspaceRequest { header: header(), name: "DEFAULT".into() },
         ),
         one(
             "/keyspacepb.Keyspace/UpdateKeyspaceState",

@@ -30,6 +30,7 @@ impl Scope {
         is_txn: bool,
         keyspace: Option<&str>,
     ) -> Result<(Self, Ownership)> {
+        client.check_outside_keyspace()?;
         let scope = Scope::find(client.placement(), is_txn, keyspace).await?;
         let bulk = BulkClient::new(TxnClient::new(client.clone()));
         if scope.keyspace == Some(DEFAULT_KEYSPACE_ID) {

@@ -79,7 +79,7 @@ impl BulkClient {
     /// The client whose requests name the keyspace that is written.
     fn writer(&self) -> KvClient {
         let mut kv = self.kv().clone();
-        kv.keyspace = self.keyspace;
+        kv.keyspace = self.keyspace.map(crate::kv::Keyspace::Named);
         kv
     }
 

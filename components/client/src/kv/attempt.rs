@@ -23,6 +23,7 @@ use super::cache::Route;
 use super::connections::Connection;
 use super::deadline::Timeout;
 use super::dedup::WriteState;
+use super::keyspace::{HasKeys, Keyspace, Rewrite};
 use super::lookup::At;
 use super::request::{Effect, RegionRequest};
 use super::send_error::SendError;
@@ -145,10 +146,14 @@ impl KvClient {
         &self,
         route: &Arc<Route>,
         key: &[u8],
-        request: Box<R>,
+        mut request: Box<R>,
         mut timeout: Timeout,
         write_state: &mut WriteState,
     ) -> Result<R::Response, Failure> {
+        if let Some(prefix) = self.prefix(R::FORM) {
+            request.rewrite(Rewrite::outgoing(prefix));
+            request.context().rewrite(Rewrite::outgoing(prefix));
+        }
         let silence = timeout.silence;
         let (region, store) = (route.region.id, route.leader.store);
         check_size(R::CALL, route, request.encoded_len())?;
@@ -264,6 +269,9 @@ impl KvClient {
             }
             return Err(self.handle_region_error(R::CALL, route, error));
         }
+        if let Some(prefix) = self.prefix(R::FORM) {
+            response.rewrite(Rewrite::incoming(prefix));
+        }
         if let Some(index) = R::applied_index(&response) {
             self.shared.tags.advance_horizon(region, index);
         }
@@ -288,7 +296,7 @@ impl KvClient {
             region_epoch: Some(route.region.epoch.into()),
             peer: Some(route.leader.into()),
             api_version: self.keyspace.map_or(ApiVersion::V1, |_| ApiVersion::V2).into(),
-            keyspace_id: self.keyspace,
+            keyspace_id: self.keyspace.map(Keyspace::id),
             requester: self.requester.into(),
             cluster_id: self.shared.placement.cluster_id(),
             write_tag,

@@ -38,7 +38,7 @@ impl Cursor {
             if self.reverse { (At::Below, end_key(left)) } else { (At::Key, left.start().clone()) };
         let routing_key = match &self.boundary {
             Some(boundary) => Cow::Borrowed(boundary),
-            None if self.reverse && key.is_empty() => Cow::Owned(kv.routing_end::<R>()),
+            None if self.reverse && key.is_empty() => Cow::Owned(kv.stored_end(R::FORM)),
             None => kv.routing_key::<R>(&key),
         };
         let (make, mut write_state) = (|route: &Route| make(left, route), WriteState::default());
@@ -58,12 +58,11 @@ impl Cursor {
 
     /// Advances past a region that has no more keys.
     pub(crate) fn pass_region<R: RegionRequest>(&mut self, kv: &KvClient, route: &Route) {
-        let region = &route.region.range;
         let beyond = if self.reverse {
-            self.boundary = Some(region.start().clone());
-            KeyRange::new(Bytes::new(), kv.first_key_from::<R>(region.start())).ok()
+            let start = self.boundary.insert(route.region.range.start().clone());
+            KeyRange::new(Bytes::new(), kv.first_key_from(R::FORM, start)).ok()
         } else {
-            region.end().and_then(|end| kv.first_key_from::<R>(end)).map(KeyRange::from)
+            kv.first_key_after(R::FORM, route).map(KeyRange::from)
         };
         self.left = self.left.take().and_then(|left| left.intersection(&beyond?));
     }

@@ -6,9 +6,9 @@ use esker_common::text::display_key;
 use esker_model::limits::KEYS_TOP;
 use esker_model::memcomparable::{self, encode, first_key_from, is_encoded};
 use esker_rpc::convert::end_key;
-use esker_rpc::proto::kvrpcpb::{RawDeleteRangeRequest, ScanRequest, SplitRegionRequest};
+use esker_rpc::proto::kvrpcpb::{RawDeleteRangeRequest, ScanRequest};
 
-use super::{At, KvClient, Route};
+use super::{At, Form, KvClient, Route};
 use crate::error::{ClientError, ErrorKind};
 use crate::placement::RegionInfo;
 use crate::range::{owned, prefix};
@@ -28,7 +28,7 @@ impl KvClient {
         key: impl AsRef<[u8]>,
     ) -> Result<Option<RegionInfo>, ClientError> {
         let key = owned(key);
-        let found = self.placement().region_by_key(key.clone()).await?;
+        let found = self.placement().region_by_key(self.stored_key(Form::Raw, &key).into_owned()).await?;
         if found.as_ref().is_some_and(|it| !it.region.contains(&encode(&key))) {
             self.check_raw_key(&key).await?;
         }
@@ -42,7 +42,8 @@ impl KvClient {
     /// sorts elsewhere.
     #[doc(hidden)]
     pub async fn check_raw_key(&self, key: &Bytes) -> Result<(), ClientError> {
-        if is_encoded(key) || key[..] >= KEYS_TOP[..] {
+        // A keyspace keeps its two kinds of keys apart.
+        if self.keyspace.is_some() || is_encoded(key) || key[..] >= KEYS_TOP[..] {
             return Ok(());
         }
         let near = prefix(&key[..key.len().min(UNENCODED_BYTES)]);
@@ -61,16 +62,11 @@ impl KvClient {
     }
 
     /// Checks the sorted keys of a split. Each store refuses raw keys among transactional ones, but earlier regions
-    /// would be split by then.
+    /// would be split by then. Only the first key is left to its store: the cached regions may be out of date, so
+    /// they cannot tell which others go with it.
     pub(super) async fn check_split(&self, keys: &[Bytes]) -> Result<(), ClientError> {
-        let mut long = keys.to_vec();
+        let mut long = keys[1..].to_vec();
         long.retain(|key| key.len() > UNENCODED_BYTES && memcomparable::length(key).is_none());
-        if long.is_empty() {
-            return Ok(());
-        }
-        // The first region refuses its keys before anything is split.
-        let first = self.locate::<SplitRegionRequest>(&keys[0]).await?;
-        long.retain(|key| !first.contains(key));
         long.dedup_by(|later, kept| later[..UNENCODED_BYTES] == kept[..UNENCODED_BYTES]);
         for key in long {
             match self.check_raw_key(&key).await {
@@ -90,6 +86,9 @@ impl KvClient {
         start: &Bytes,
         end: &Bytes,
     ) -> Result<(), ClientError> {
+        if self.keyspace.is_some() {
+            return Ok(());
+        }
         let route = self.locate::<RawDeleteRangeRequest>(start).await?;
         let holds = |end: &[u8]| route.region.range.contains_below(Some(end));
         if !end.is_empty() && holds(end) && route.contains(&encode(start)) && holds(&encode(end)) {

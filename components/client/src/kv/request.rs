@@ -1,6 +1,7 @@
 //! The trait of requests to one region: their names, the form of their keys and whether they may be
 //! retried.
 
+use esker_rpc::feed::Keys;
 use esker_rpc::proto::bulkpb::{
     ExportRequest, ExportResponse, IngestRequest, IngestResponse, RawExportRequest,
     RawExportResponse, RawIngestRequest, RawIngestResponse,
@@ -10,6 +11,8 @@ use esker_rpc::proto::functionpb::{CallRequest, CallResponse};
 use esker_rpc::proto::kvrpcpb::*;
 use esker_rpc::service::Procedure;
 use prost::Message;
+
+use super::keyspace::HasKeys;
 
 /// The most bytes of keys and values in one ingest. A log entry may contain a transactional key
 /// twice, and must still fit.
@@ -43,8 +46,17 @@ pub(crate) enum Form {
     Stored,
 }
 
+impl From<Keys> for Form {
+    fn from(keys: Keys) -> Form {
+        match keys {
+            Keys::Raw => Form::Raw,
+            Keys::Transactional => Form::Transactional,
+        }
+    }
+}
+
 /// A request for one region, as the client makes it.
-pub(crate) trait RegionRequest: Procedure + Message + Clone {
+pub(crate) trait RegionRequest: Procedure<Response: HasKeys> + HasKeys + Message + Clone {
     /// The request's name in errors and logs.
     const CALL: &'static str;
 

@@ -21,7 +21,7 @@ use esker_rpc::proto::esker::{
 };
 use esker_rpc::proto::keyspacepb::keyspace_client::KeyspaceClient;
 use esker_rpc::proto::keyspacepb::{
-    GetAllKeyspacesRequest, GetAllKeyspacesResponse, KeyspaceMeta, LoadKeyspaceRequest,
+    CreateKeyspaceRequest, CreateKeyspaceResponse, GetAllKeyspacesRequest, GetAllKeyspacesResponse, KeyspaceMeta, LoadKeyspaceRequest,
     LoadKeyspaceResponse,
 };
 use esker_rpc::proto::metapb::{self, Store};
@@ -63,6 +63,7 @@ impl_has_header!(
     BootstrapResponse,
     CancelOperatorResponse,
     ChangeReplicasResponse,
+    CreateKeyspaceResponse,
     GetAllKeyspacesResponse,
     GetAllStoresResponse,
     GetGcSafePointResponse,
@@ -507,7 +508,7 @@ impl PlacementClient {
     }
 
     /// A keyspace of API v2. `DEFAULT` always exists. The first call splits regions at the
-    /// keyspace's bounds, which may take a moment. Esker's own clients need no keyspace.
+    /// keyspace's bounds, which may take a moment.
     ///
     /// # Errors
     /// [`ClientError::PlacementRefused`] with [`ErrorType::EntryNotFound`] if there is no keyspace
@@ -517,6 +518,13 @@ impl PlacementClient {
         let response =
             call!(self, KeyspaceClient::load_keyspace, LoadKeyspaceRequest { name: name }).await?;
         Ok(response.keyspace)
+    }
+
+    /// Creates a keyspace, unless one of that name exists.
+    pub(crate) async fn create_keyspace(&self, name: &str) -> Result<(), ClientError> {
+        let name = name.to_string();
+        call!(self, KeyspaceClient::create_keyspace, CreateKeyspaceRequest { name: name }).await?;
+        Ok(())
     }
 
     /// All keyspaces, in the order of their ids.

@@ -8,7 +8,7 @@ use esker_model::Timestamp;
 
 use super::TxnClient;
 use super::gc::holds::Holds;
-use crate::kv::{KeyTtl, KvClient, Pair};
+use crate::kv::{KeyTtl, Keyspace, KvClient, Pair};
 use crate::{ClientError, PlacementClient};
 
 /// The source of `esker import --from-tikv`. Keys carry their keyspace's prefix.
@@ -20,7 +20,7 @@ impl ForeignReader {
     /// A reader in API v1, or of one keyspace in API v2.
     pub fn new(placement: PlacementClient, keyspace: Option<u32>) -> Self {
         let mut kv = KvClient::new(placement, []);
-        kv.keyspace = keyspace;
+        kv.keyspace = keyspace.map(Keyspace::Named);
         ForeignReader(TxnClient { holds: Arc::new(Holds::unreported()), ..TxnClient::new(kv) })
     }
 

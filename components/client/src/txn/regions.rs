@@ -2,11 +2,12 @@
 //! key, and region boundaries are compared with that form.
 
 use esker_model::Region;
-use esker_model::memcomparable::encode;
 
 use super::TxnClient;
 use crate::error::ClientError;
+use crate::kv::Form;
 use crate::placement::RegionInfo;
+use crate::range::owned;
 
 impl TxnClient {
     /// Splits regions so that each of these transactional keys begins one. Otherwise as
@@ -15,9 +16,8 @@ impl TxnClient {
         &self,
         keys: impl IntoIterator<Item = impl AsRef<[u8]>>,
     ) -> Result<Vec<Region>, ClientError> {
-        let keys = keys.into_iter().filter(|key| !key.as_ref().is_empty());
-        let stored: Vec<_> = keys.map(|key| encode(key.as_ref())).collect();
-        self.kv.split_region(stored).await
+        let keys = keys.into_iter().map(owned).collect();
+        self.kv.operation().run(self.kv.split_by_region(Form::Transactional, keys)).await
     }
 
     /// The region that holds a transactional key.
@@ -28,6 +28,7 @@ impl TxnClient {
         &self,
         key: impl AsRef<[u8]>,
     ) -> Result<Option<RegionInfo>, ClientError> {
-        self.kv.placement().region_by_key(encode(key.as_ref())).await
+        let stored = self.kv.stored_key(Form::Transactional, &owned(key)).into_owned();
+        self.kv.placement().region_by_key(stored).await
     }
 }

@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use esker_common::text::display_key;
+use esker_model::limits::KEYS_TOP;
 use esker_model::{KeyRange, StoreId, Timestamp};
 use esker_mutants::bug;
 use esker_rpc::auth::Denied;
@@ -318,7 +319,7 @@ impl Driver {
     }
 
     fn locate(&mut self, span: Span, delay: Duration) {
-        let key = self.keys.stored(span.range.start());
+        let key = self.kv.stored_key(self.keys.into(), span.range.start()).into_owned();
         let (id, kv, lookups) = (self.put_span(span), self.kv.clone(), self.lookups.clone());
         self.tasks.spawn(async move {
             if !delay.is_zero() {
@@ -332,7 +333,7 @@ impl Driver {
     /// Subscribes the part of a span that lies in the route's region, and looks up the other part.
     fn subscribe(&mut self, id: u64, route: Arc<Route>) {
         let Some(mut span) = self.take_span(id) else { return };
-        let end = self.keys.end_of(&route.region);
+        let end = self.kv.first_key_after(self.keys.into(), &route).filter(|end| end[..] < KEYS_TOP[..]);
         // Spans that were apart may share a region now.
         while let Some(next) = span.range.end().and_then(|start| self.spans.get(start))
             && end.as_ref().is_none_or(|end| next.range.start() < end)

@@ -221,6 +221,18 @@ pub(in crate::server) async fn set_settings(
     Ok(put(facts, changed).await?)
 }
 
+async fn create_unless_present(
+    leader_state: Arc<LeaderState>,
+    request: keyspacepb::CreateKeyspaceRequest,
+) -> Result<keyspacepb::CreateKeyspaceResponse, Refusal> {
+    if let Err(refusal) = create(&leader_state, &request.name, None, HashMap::new()).await {
+        let known = leader_state.facts.lock().await.keyspaces.find_named(&request.name).ok().cloned();
+        // An earlier request may have ended before the stores enforced it.
+        enforced(&leader_state, known.ok_or(refusal)?).await?;
+    }
+    Ok(keyspacepb::CreateKeyspaceResponse::default())
+}
+
 async fn update_state(
     leader_state: Arc<LeaderState>,
     request: keyspacepb::UpdateKeyspaceStateRequest,
@@ -286,6 +298,13 @@ impl Keyspace for KeyspaceService {
         request: Request<keyspacepb::GetAllKeyspacesRequest>,
     ) -> Result<Response<keyspacepb::GetAllKeyspacesResponse>, Status> {
         pd::unary(&self.shared, request, all).await
+    }
+
+    async fn create_keyspace(
+        &self,
+        request: Request<keyspacepb::CreateKeyspaceRequest>,
+    ) -> Result<Response<keyspacepb::CreateKeyspaceResponse>, Status> {
+        pd::unary(&self.shared, request, create_unless_present).await
     }
 
     async fn update_keyspace_state(

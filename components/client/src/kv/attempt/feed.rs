@@ -9,6 +9,7 @@ use bytes::Bytes;
 use esker_model::StoreId;
 use esker_rpc::admission::responses::MAX_RESPONSE_MESSAGE_BYTES;
 use esker_rpc::channel::{Activity, describe};
+use esker_rpc::feed::Keys;
 use esker_rpc::proto::errorpb;
 use esker_rpc::proto::feedpb::feed_client::FeedClient;
 use esker_rpc::proto::feedpb::{FeedRequest, FeedResponse};
@@ -20,6 +21,7 @@ use tonic::{Code, Status, Streaming};
 use super::Transport;
 use crate::error::{ClientError, ErrorKind};
 use crate::kv::deadline::Timeout;
+use crate::kv::keyspace::{HasKeys, Keyspace, Rewrite};
 use crate::kv::{Failure, KvClient, Route};
 
 /// Why a step of a watch has failed.
@@ -100,6 +102,27 @@ impl KvClient {
     /// last response, and passes the ones before it to `earlier`. The store may be silent for up to
     /// `limit`.
     pub(crate) async fn send_feed_step(
+        &self,
+        mut request: FeedRequest,
+        limit: Duration,
+        earlier: impl Fn(FeedResponse),
+    ) -> Result<FeedResponse, FeedError> {
+        let keys = Keys::of(&request);
+        let prefix = self.prefix(keys.into());
+        if let Some(prefix) = prefix {
+            request.keyspace_id = self.keyspace.map(Keyspace::id);
+            request.rewrite(Rewrite::outgoing(prefix).of_feed(keys));
+        }
+        let strip = move |mut response: FeedResponse| {
+            if let Some(prefix) = prefix {
+                response.rewrite(Rewrite::incoming(prefix).of_feed(keys));
+            }
+            response
+        };
+        self.call_feed(request, limit, move |response| earlier(strip(response))).await.map(strip)
+    }
+
+    async fn call_feed(
         &self,
         request: FeedRequest,
         limit: Duration,
