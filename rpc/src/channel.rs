@@ -121,6 +121,16 @@ pub struct Dialer {
     way: Way,
     is_foreign: bool,
     faults: Option<Faults>,
+    last_refusal: Arc<parking_lot::Mutex<Option<Refusal>>>,
+}
+
+/// A server's refusal of a client's certificate.
+#[derive(Clone, Debug)]
+pub struct Refusal {
+    /// When it happened.
+    pub at: tokio::time::Instant,
+    /// One line that names the server and the cause.
+    pub reason: String,
 }
 
 #[derive(Clone, Default)]
@@ -175,6 +185,19 @@ impl Dialer {
         faults::severed_error()
     }
 
+    /// The latest refusal of the certificate, on any connection of this dialer or its clones. Connections
+    /// are opened in the background, so a caller's own error need not show it.
+    #[doc(hidden)]
+    pub fn last_refusal(&self) -> Option<Refusal> {
+        self.last_refusal.lock().clone()
+    }
+
+    /// Records a refusal of the certificate. Those of handshakes are recorded by the dialer itself.
+    #[doc(hidden)]
+    pub fn note_refusal(&self, reason: String) {
+        *self.last_refusal.lock() = Some(Refusal { at: tokio::time::Instant::now(), reason });
+    }
+
     /// `https` if it uses TLS, and otherwise `http`.
     pub fn scheme(&self) -> &'static str {
         if matches!(self.way, Way::Tls(_)) { "https" } else { "http" }
@@ -224,7 +247,12 @@ impl Dialer {
             Way::Tls(tls) => {
                 timeout(HANDSHAKE_TIMEOUT, tls.connect(socket, host(address), protocol))
                     .await
-                    .map_err(|_| late("TLS handshake", HANDSHAKE_TIMEOUT))??
+                    .map_err(|_| late("TLS handshake", HANDSHAKE_TIMEOUT))?
+                    .inspect_err(|error| {
+                        if error.kind() == io::ErrorKind::PermissionDenied {
+                            self.note_refusal(format!("{address}: {error}"));
+                        }
+                    })?
             }
             Way::Tcp | Way::Other(_) => Box::new(socket),
         };

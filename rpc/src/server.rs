@@ -64,7 +64,7 @@ pub use feed::FeedService;
 pub use inline::InlineService;
 pub use origin::OriginPolicy;
 #[doc(hidden)]
-pub use recipient::{OTHER_CLUSTER_ADVICE, set_recipient};
+pub use recipient::{OTHER_CLUSTER_ADVICE, is_from_other_cluster, set_recipient};
 pub use socket::{LISTEN_BACKLOG, listen};
 pub use tikv::{TikvService, is_tikv_client};
 

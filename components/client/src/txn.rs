@@ -301,10 +301,8 @@ fn failure(call: &'static str, key: &[u8], error: KeyError) -> ClientError {
         }
         KeyError { txn_lock_not_found: Some(lost), .. } => rolled_back(&lost.key, EXPIRED),
         KeyError { retryable, .. } if !retryable.is_empty() => rolled_back(key, &retryable),
-        // The protocol reports these two cases only as text.
-        KeyError { abort, .. } if LOCK_LOST_MESSAGES.iter().any(|name| abort.contains(name)) => {
-            rolled_back(key, EXPIRED)
-        }
+        KeyError { is_rolled_back: true, .. } => rolled_back(key, EXPIRED),
+        KeyError { abort, .. } if is_rollback_of_release_0_2(&abort) => rolled_back(key, EXPIRED),
         error => {
             let reason = if error.abort.is_empty() { format!("{error:?}") } else { error.abort };
             ClientError::TxnRefused { call, key: Bytes::copy_from_slice(key), reason }
@@ -312,9 +310,13 @@ fn failure(call: &'static str, key: &[u8], error: KeyError) -> ClientError {
     }
 }
 
-/// The texts with which a store reports that a pessimistic transaction has lost a lock, or was
-/// rolled back.
-const LOCK_LOST_MESSAGES: [&str; 2] = ["PessimisticLockNotFound", "is rolled back"];
+/// Whether a text is one of the two with which a store of release 0.2.0 reports a rollback. Such a
+/// store serves during a rolling upgrade, and does not set `is_rolled_back`.
+fn is_rollback_of_release_0_2(abort: &str) -> bool {
+    let after_start_ts = abort.strip_prefix("transaction ").and_then(|rest| rest.split_once(' '));
+    abort.starts_with("PessimisticLockNotFound")
+        || after_start_ts.is_some_and(|(_, rest)| rest.starts_with("is rolled back"))
+}
 
 /// A time in whole milliseconds, as the protocol counts it.
 fn millis(time: Duration) -> u64 {

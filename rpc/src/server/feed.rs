@@ -58,7 +58,11 @@ impl<S: StoreService> Feed for FeedService<S> {
             (true, None) => access.check_range(KeyKind::Raw, start, end)?,
             // Raw keys are watched as they are stored, which in a keyspace is encoded.
             (true, Some(_)) => {
-                access.check_range(KeyKind::KeyspaceRaw, &first_key_from(start), &first_key_from(end))?;
+                access.check_range(
+                    KeyKind::KeyspaceRaw,
+                    &first_key_from(start),
+                    &first_key_from(end),
+                )?;
             }
         }
         let caller = Caller { connection, ..Caller::default() };

@@ -22,6 +22,12 @@ pub fn set_recipient(metadata: &mut MetadataMap, cluster_id: u64, store: StoreId
     metadata.insert(CLUSTER_HEADER, cluster_id.into());
 }
 
+/// Whether a store refused a call because it belongs to another cluster.
+#[doc(hidden)]
+pub fn is_from_other_cluster(status: &Status) -> bool {
+    status.metadata().contains_key(CLUSTER_HEADER)
+}
+
 /// Refuses a call that is meant for another store.
 pub(super) fn check(headers: &HeaderMap, service: &impl StoreService) -> Result<(), Status> {
     let named = |header: &str| headers.get(header)?.to_str().ok()?.parse::<u64>().ok();
@@ -30,7 +36,11 @@ pub(super) fn check(headers: &HeaderMap, service: &impl StoreService) -> Result<
     let reason = match named(CLUSTER_HEADER) {
         _ if store == 0 => "the store of this node is not open yet; try again".to_owned(),
         Some(other) if cluster != 0 && other != cluster => {
-            format!("this store belongs to cluster {cluster}, not {other}: {OTHER_CLUSTER_ADVICE}")
+            let mut status = Status::unavailable(format!(
+                "this store belongs to cluster {cluster}, not {other}: {OTHER_CLUSTER_ADVICE}"
+            ));
+            status.metadata_mut().insert(CLUSTER_HEADER, cluster.into());
+            return Err(status);
         }
         _ if asked != store => format!("this is store {store}, not {asked}"),
         _ => return Ok(()),

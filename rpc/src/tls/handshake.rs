@@ -144,7 +144,7 @@ fn server_failure(error: &io::Error) -> Refused {
 }
 
 /// Explains a failed handshake on the client's side, unless the cause is its verdict on the server's
-/// certificate. `own` is the client's certificate.
+/// certificate. `own` is the client's certificate. If the server refused that, the kind is `PermissionDenied`.
 fn client_failure(error: io::Error, own: &Certificate) -> io::Error {
     let alert = match tls_error(&error) {
         Some(Error::AlertReceived(alert)) => alert,
@@ -173,7 +173,8 @@ fn client_failure(error: io::Error, own: &Certificate) -> io::Error {
         }
         alert => format!("TLS alert {alert:?}; the server's log has the cause"),
     };
-    invalid(format!("the server refused {}: {why}", trust::named(own)))
+    let cause = format!("the server refused {}: {why}", trust::named(own));
+    io::Error::new(io::ErrorKind::PermissionDenied, cause)
 }
 
 /// Verifies the other side of one handshake.

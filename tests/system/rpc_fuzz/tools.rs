@@ -3,7 +3,9 @@
 use bytes::Bytes;
 use esker_client::RegionInfo;
 use esker_rpc::proto::esker as wire;
-use esker_rpc::proto::keyspacepb::{CreateKeyspaceRequest, LookupKeyspaceRequest, UpdateKeyspaceStateRequest};
+use esker_rpc::proto::keyspacepb::{
+    CreateKeyspaceRequest, LookupKeyspaceRequest, UpdateKeyspaceStateRequest,
+};
 use esker_rpc::proto::metapb::StoreLabel;
 use esker_rpc::proto::pdpb::*;
 

@@ -48,6 +48,9 @@ async fn raw_calls_on_transactional_keys_fail_and_change_nothing() -> Result<(),
     world.write(&orders(1..9), "one").await;
     let refused = kv.split_region(orders([3, 6])).await.expect_err("they are no raw keys");
     assert!(refused.to_string().contains("belong to transactions"), "{refused}");
+    // The client finds the second key, and only a store finds the first.
+    let alone = kv.split_region(orders([3])).await.expect_err("it is no raw key");
+    assert_eq!([refused.kind(), alone.kind()], [ErrorKind::InvalidInput; 2]);
 
     assert_eq!(client.split_region(orders([3, 6])).await?.len(), 3);
     let mut ids = Vec::new();
@@ -64,7 +67,9 @@ async fn raw_calls_on_transactional_keys_fail_and_change_nothing() -> Result<(),
     }
 
     // The raw key lies in a region before the first transactional key.
-    kv.split_region(["ab"]).await?;
+    // The boundary comes from another client, so this one's cached region holds both keys.
+    kv.get("aaa").await?;
+    world.cluster.placement().client().split_region(["ab"]).await?;
     let keys = ["aaa", "acme/orders/4"];
     let refused = kv.split_region(keys).await.expect_err("the second is no raw key");
     assert_eq!(refused.kind(), ErrorKind::InvalidInput, "{refused}");

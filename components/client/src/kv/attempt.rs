@@ -18,6 +18,7 @@ use esker_rpc::service::{Reply, Request, StoreService};
 use futures_util::FutureExt;
 use futures_util::future::Either;
 use tokio::time::Instant;
+use tonic::Code;
 
 use super::cache::Route;
 use super::connections::Connection;
@@ -161,14 +162,15 @@ impl KvClient {
             let reason = format!("there was no time left to ask store {store}");
             return Err(Failure::Again(Retry { wait: Wait::Backoff, reason }));
         }
-        let refused = |message: String| {
+        let failed = |kind: ErrorKind, message: String| {
             let (call, shown) = (R::CALL, show(key));
             let message = format!(
                 "store {store} refused {call} of key {shown} in region {region}: {message}"
             );
             let key = Some(Bytes::copy_from_slice(key));
-            Failure::Final(ClientError::Other { kind: ErrorKind::Refused, message, key })
+            Failure::Final(ClientError::Other { kind, message, key })
         };
+        let refused = |message: String| failed(ErrorKind::Refused, message);
         let opened = match self.open_transport(store) {
             Some(transport) => Ok(Ok(transport)),
             None => {
@@ -182,7 +184,7 @@ impl KvClient {
         let transport = match opened {
             Ok(Ok(transport)) => transport,
             Ok(Err(SendError::Final(error))) => return Err(Failure::Final(error)),
-            Ok(Err(SendError::Refused(message))) => return Err(refused(message)),
+            Ok(Err(SendError::Refused(message, _))) => return Err(refused(message)),
             Ok(Err(SendError::NotSent(reason) | SendError::Unknown(reason))) => {
                 return Err(self.retry_on_next_peer(route, reason));
             }
@@ -225,7 +227,10 @@ impl KvClient {
         });
         let reply = match sent {
             Ok(reply) => reply,
-            Err(SendError::Refused(message)) => return Err(refused(message)),
+            Err(SendError::Refused(message, Code::InvalidArgument)) => {
+                return Err(failed(R::INVALID_ARGUMENT, message));
+            }
+            Err(SendError::Refused(message, _)) => return Err(refused(message)),
             Err(SendError::Final(error)) => return Err(Failure::Final(error)),
             Err(SendError::Unknown(reason)) if !may_repeat => {
                 return Err(outcome_unknown::<R>(key, reason));

@@ -2,8 +2,8 @@
 //! says whether the store may have seen it.
 
 use std::pin::pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
@@ -24,6 +24,7 @@ use tokio::task::yield_now;
 use tokio::time::Instant;
 use tonic::metadata::MetadataMap;
 use tonic::transport::Channel;
+use tonic::{Code, Status};
 
 use super::deadline::{ATTEMPT_TIMEOUT, Timeout};
 use super::send_error::SendError;
@@ -57,6 +58,7 @@ struct Pending {
     callers: Mutex<Callers>,
     /// Whether `callers.ended` is set.
     has_ended: AtomicBool,
+    status: OnceLock<Status>,
     activity: Activity,
 }
 
@@ -101,6 +103,11 @@ impl BatchStream {
     /// Why the stream ended, if it has.
     pub(super) fn ended(&self) -> Option<String> {
         self.0.callers.lock().ended.clone()
+    }
+
+    /// The status with which the store ended the stream, if it has.
+    pub(super) fn status(&self) -> Option<&Status> {
+        self.0.status.get()
     }
 
     /// Sends a request and waits for its reply, or returns `None` on a timeout. If the caller stops
@@ -244,16 +251,17 @@ async fn run_stream(channel: Channel, metadata: MetadataMap, pending: &Arc<Pendi
     let mut request =
         tonic::Request::new(stream::poll_fn(move |context| queue.poll_batch(context)));
     *request.metadata_mut() = metadata;
+    let ended_by = |status: Status| channel::describe(pending.status.get_or_init(|| status));
     let opening = client.batch_commands(request);
     let mut responses = match tokio::time::timeout(OPEN_TIMEOUT, opening).await {
         Ok(Ok(responses)) => responses.into_inner(),
-        Ok(Err(status)) => return channel::describe(&status),
+        Ok(Err(status)) => return ended_by(status),
         Err(_) => return format!("no stream within {OPEN_TIMEOUT:?}"),
     };
     loop {
         match responses.next().await {
             Some(Ok(batch)) => pending.complete(batch),
-            Some(Err(status)) => return channel::describe(&status),
+            Some(Err(status)) => return ended_by(status),
             None => return "the store ended the stream".into(),
         }
     }
@@ -265,6 +273,7 @@ impl Pending {
             permits: Semaphore::new(MAX_IN_FLIGHT),
             callers: Mutex::default(),
             has_ended: AtomicBool::new(false),
+            status: OnceLock::new(),
             activity: Activity::default(),
         }
     }
@@ -342,9 +351,12 @@ impl Pending {
         for (response, caller) in batch.responses.into_iter().zip(found) {
             // Without an entry the caller has given up.
             let Some(caller) = caller else { continue };
-            let reply = response
-                .cmd
-                .ok_or_else(|| SendError::Refused("the store does not serve this command".into()));
+            let reply = response.cmd.ok_or_else(|| {
+                SendError::Refused(
+                    "the store does not serve this command".into(),
+                    Code::Unimplemented,
+                )
+            });
             let _ = caller.response_tx.send(reply);
         }
     }

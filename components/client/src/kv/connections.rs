@@ -14,18 +14,18 @@ use std::time::Duration;
 
 use esker_model::StoreId;
 use esker_rpc::admission::responses::MAX_RESPONSE_MESSAGE_BYTES;
-use esker_rpc::auth::Denied;
 use esker_rpc::channel::Activity;
 use esker_rpc::procedures::{Batched, BatchedReply};
 use esker_rpc::proto::metapb::StoreState;
 use esker_rpc::proto::pdpb::ErrorType;
 use esker_rpc::proto::tikvpb::BatchCommandsEmptyRequest;
 use esker_rpc::proto::tikvpb::tikv_client::TikvClient;
-use esker_rpc::server::{MAX_MESSAGE_BYTES, OTHER_CLUSTER_ADVICE, set_recipient};
+use esker_rpc::server::{MAX_MESSAGE_BYTES, is_from_other_cluster, set_recipient};
 use esker_rpc::service::{Reply, Request};
 use fnv::FnvHashMap;
 use parking_lot::{Mutex, RwLock};
 use tokio::time::Instant;
+use tonic::Code;
 use tonic::metadata::MetadataMap;
 use tonic::transport::Channel;
 
@@ -166,7 +166,7 @@ impl ConnectionPool {
             }
             // These errors do not show that the store is unreachable, so the next request may try
             // again.
-            Err(SendError::Final(_) | SendError::Refused(_)) if !lost.contains_key(&store) => {}
+            Err(SendError::Final(_) | SendError::Refused(..)) if !lost.contains_key(&store) => {}
             Err(error) => {
                 let retry_at = Some(Instant::now() + RECONNECT_INTERVAL);
                 lost.insert(store, Unreachable { reason: error.reason(), retry_at });
@@ -200,10 +200,15 @@ impl ConnectionPool {
         let batch = BatchStream::open(address.clone(), channel.clone(), metadata);
         let deduplicates_writes = deduplicates_writes(&batch).await.map_err(|reason| {
             let reason = format!("store {store} at {address}: {reason}");
-            if Denied::is_in(&reason) || reason.contains(OTHER_CLUSTER_ADVICE) {
-                SendError::Refused(reason)
-            } else {
-                SendError::NotSent(reason)
+            match batch.status() {
+                Some(status) if status.code() == Code::PermissionDenied => {
+                    self.placement.dialer().note_refusal(reason.clone());
+                    SendError::Refused(reason, status.code())
+                }
+                Some(status) if is_from_other_cluster(status) => {
+                    SendError::Refused(reason, status.code())
+                }
+                _ => SendError::NotSent(reason),
             }
         })?;
         Ok(Arc::new(Connection { address, channel, batch, deduplicates_writes }))
@@ -273,7 +278,7 @@ async fn deduplicates_writes(batch: &BatchStream) -> Result<bool, String> {
     let reply = batch.send(Box::new(probe), &AtomicBool::new(false), Duration::MAX.into()).await;
     match reply.ok_or("no response")? {
         Ok(BatchedReply::Empty(response)) => Ok(response.remembers_writes),
-        Ok(_) | Err(SendError::Refused(_)) => Ok(false),
+        Ok(_) | Err(SendError::Refused(..)) => Ok(false),
         Err(SendError::NotSent(reason) | SendError::Unknown(reason)) => Err(reason),
         Err(SendError::Final(error)) => Err(error.to_string()),
     }

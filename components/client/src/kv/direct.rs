@@ -50,7 +50,7 @@ impl KvClient {
             Some(Ok(reply)) => P::response(reply).ok_or_else(|| {
                 NoResponse::Refused(format!("store {store} responded to another request"))
             }),
-            Some(Err(SendError::Refused(reason))) => Err(NoResponse::Refused(reason)),
+            Some(Err(SendError::Refused(reason, _))) => Err(NoResponse::Refused(reason)),
             Some(Err(error)) => Err(NoResponse::Unreachable(error.reason())),
             None => {
                 let reason = format!("store {store}: no response within {silence:?}");

@@ -141,7 +141,8 @@ impl KvClient {
         })?;
         if found.state() != KeyspaceState::Enabled {
             let state = found.state().as_str_name().to_lowercase();
-            let why = format!("the keyspace `{name}` is {state}, and only an enabled one is served");
+            let why =
+                format!("the keyspace `{name}` is {state}, and only an enabled one is served");
             return Err(ClientError::labelled(ErrorKind::Refused, why));
         }
         Ok(KvClient { keyspace: Some(Keyspace::Entered(found.id())), ..self.clone() })

@@ -28,7 +28,8 @@ impl KvClient {
         key: impl AsRef<[u8]>,
     ) -> Result<Option<RegionInfo>, ClientError> {
         let key = owned(key);
-        let found = self.placement().region_by_key(self.stored_key(Form::Raw, &key).into_owned()).await?;
+        let found =
+            self.placement().region_by_key(self.stored_key(Form::Raw, &key).into_owned()).await?;
         if found.as_ref().is_some_and(|it| !it.region.contains(&encode(&key))) {
             self.check_raw_key(&key).await?;
         }

@@ -13,6 +13,7 @@ use esker_rpc::service::Procedure;
 use prost::Message;
 
 use super::keyspace::HasKeys;
+use crate::error::ErrorKind;
 
 /// The most bytes of keys and values in one ingest. A log entry may contain a transactional key
 /// twice, and must still fit.
@@ -56,7 +57,9 @@ impl From<Keys> for Form {
 }
 
 /// A request for one region, as the client makes it.
-pub(crate) trait RegionRequest: Procedure<Response: HasKeys> + HasKeys + Message + Clone {
+pub(crate) trait RegionRequest:
+    Procedure<Response: HasKeys> + HasKeys + Message + Clone
+{
     /// The request's name in errors and logs.
     const CALL: &'static str;
 
@@ -68,6 +71,9 @@ pub(crate) trait RegionRequest: Procedure<Response: HasKeys> + HasKeys + Message
 
     /// The bytes of other responses on the same link that an attempt's timeout allows for.
     const RESPONSE_BYTES: usize = 0;
+
+    /// The kind of the error if a store finds the request's arguments invalid.
+    const INVALID_ARGUMENT: ErrorKind = ErrorKind::Refused;
 
     /// The form of its keys, which decides how they are routed.
     const FORM: Form = Form::Raw;
@@ -97,7 +103,7 @@ fn first_pair_error(pairs: &[KvPair]) -> String {
 macro_rules! region_request {
     (
         $request:ident -> $response:ident, $call:literal, $effect:ident, $error_message:expr
-        $(, applied $applied:expr)? $(; form $form:ident)? $(=> max_bytes $max:expr)?
+        $(, applied $applied:expr)? $(; form $form:ident)? $(, invalid $invalid:ident)? $(=> max_bytes $max:expr)?
         $(=> response_bytes $response_bytes:expr)?
     ) => {
         impl RegionRequest for $request {
@@ -105,6 +111,7 @@ macro_rules! region_request {
             const EFFECT: Effect = Effect::$effect;
             $(const MAX_BYTES: usize = $max;)?
             $(const RESPONSE_BYTES: usize = $response_bytes;)?
+            $(const INVALID_ARGUMENT: ErrorKind = ErrorKind::$invalid;)?
             $(const FORM: Form = Form::$form;)?
 
             fn context(&mut self) -> &mut Option<Context> {
@@ -157,10 +164,11 @@ region_request!(
     form Stored => response_bytes EXPORT_BYTES_IN_FLIGHT
 );
 region_request!(RawCasRequest -> RawCasResponse, "compare and swap", Swap, |r| r.error.clone());
-// Splitting again at a key that is a boundary already changes nothing.
+// Splitting again at a key that is a boundary already changes nothing. The client makes some of the
+// store's checks itself, and the kind of the error must not depend on which of them is first.
 region_request!(SplitRegionRequest -> SplitRegionResponse, "split", Idempotent, |r| {
     r.errors.first().map(|error| format!("{error:?}")).unwrap_or_default()
-}; form Stored);
+}; form Stored, invalid InvalidInput);
 
 /// Implements the trait for a transaction's request. The transaction handles the errors of its keys
 /// itself.

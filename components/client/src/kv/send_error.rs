@@ -2,7 +2,7 @@
 
 use esker_rpc::channel;
 use esker_rpc::service::is_refusal;
-use tonic::Status;
+use tonic::{Code, Status};
 
 use crate::error::ClientError;
 
@@ -14,7 +14,7 @@ pub(super) enum SendError {
     /// The store may have seen the request, and may have acted on it.
     Unknown(String),
     /// The store has seen the request, and does not serve such requests.
-    Refused(String),
+    Refused(String, Code),
     /// The request cannot be sent to this store, now or later.
     Final(ClientError),
 }
@@ -23,14 +23,18 @@ impl SendError {
     /// The error for a status that `store` returned.
     pub(super) fn of(store: impl std::fmt::Display, status: &Status) -> Self {
         let reason = format!("{store}: {}", channel::describe(status));
-        if is_refusal(status) { SendError::Refused(reason) } else { SendError::Unknown(reason) }
+        if is_refusal(status) {
+            SendError::Refused(reason, status.code())
+        } else {
+            SendError::Unknown(reason)
+        }
     }
 
     pub(super) fn reason(&self) -> String {
         match self {
             SendError::NotSent(reason)
             | SendError::Unknown(reason)
-            | SendError::Refused(reason) => reason.clone(),
+            | SendError::Refused(reason, _) => reason.clone(),
             SendError::Final(error) => error.to_string(),
         }
     }

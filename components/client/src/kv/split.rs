@@ -27,7 +27,11 @@ impl KvClient {
     }
 
     /// Splits regions at raw or transactional keys.
-    pub(crate) async fn split_by_region(&self, form: Form, mut left: Vec<Bytes>) -> Result<Vec<Region>, ClientError> {
+    pub(crate) async fn split_by_region(
+        &self,
+        form: Form,
+        mut left: Vec<Bytes>,
+    ) -> Result<Vec<Region>, ClientError> {
         let mut regions = Vec::new();
         left.sort_unstable();
         left.dedup();

@@ -21,8 +21,8 @@ use esker_rpc::proto::esker::{
 };
 use esker_rpc::proto::keyspacepb::keyspace_client::KeyspaceClient;
 use esker_rpc::proto::keyspacepb::{
-    CreateKeyspaceRequest, CreateKeyspaceResponse, GetAllKeyspacesRequest, GetAllKeyspacesResponse, KeyspaceMeta, LoadKeyspaceRequest,
-    LoadKeyspaceResponse,
+    CreateKeyspaceRequest, CreateKeyspaceResponse, GetAllKeyspacesRequest, GetAllKeyspacesResponse,
+    KeyspaceMeta, LoadKeyspaceRequest, LoadKeyspaceResponse,
 };
 use esker_rpc::proto::metapb::{self, Store};
 use esker_rpc::proto::pdpb::pd_client::PdClient;

@@ -20,7 +20,7 @@ use esker_common::text::display_key;
 use esker_model::limits::KEYS_TOP;
 use esker_model::{KeyRange, StoreId, Timestamp};
 use esker_mutants::bug;
-use esker_rpc::auth::Denied;
+use esker_rpc::channel::Refusal;
 use esker_rpc::convert::end_key;
 use esker_rpc::feed::{Keys, POLL_WAIT};
 use esker_rpc::proto::feedpb::{FeedResponse, Open, Subscribe};
@@ -102,6 +102,8 @@ pub(super) struct Driver {
     last_failure: Option<(Bytes, String)>,
     /// When a server first refused the certificate, unless a subscription has succeeded since.
     refused_since: Option<Instant>,
+    /// When a subscription last succeeded, or the watch began.
+    last_subscribed: Instant,
     delivery: Delivery,
     events: VecDeque<Event>,
 }
@@ -131,6 +133,7 @@ impl Driver {
             subscriptions: 0,
             last_failure: None,
             refused_since: None,
+            last_subscribed: Instant::now(),
             delivery: Delivery::new(since, &options),
             events: VecDeque::new(),
         }
@@ -270,14 +273,12 @@ impl Driver {
             FeedError::Full(error) => error.to_string(),
             FeedError::Session(reason) | FeedError::Span(reason) => reason,
         };
-        // A failed handshake comes as text.
-        if (Denied::is_in(&reason) || reason.contains("the server refused the certificate"))
-            && self.refused_since.get_or_insert_with(Instant::now).elapsed() >= REFUSAL_TIMEOUT
+        if let Some(Refusal { at, reason }) = self.kv.placement().dialer().last_refusal()
+            && at >= self.last_subscribed
+            && at - *self.refused_since.get_or_insert(at) >= REFUSAL_TIMEOUT
         {
-            return Err(ClientError::labelled(
-                ErrorKind::Refused,
-                format!("the watch has ended: {reason}"),
-            ));
+            let why = format!("the watch has ended: {reason}");
+            return Err(ClientError::labelled(ErrorKind::Refused, why));
         }
         tracing::debug!(key = display_key(&key), reason, "a watch subscribes again");
         self.last_failure = Some((key, reason));
@@ -333,7 +334,8 @@ impl Driver {
     /// Subscribes the part of a span that lies in the route's region, and looks up the other part.
     fn subscribe(&mut self, id: u64, route: Arc<Route>) {
         let Some(mut span) = self.take_span(id) else { return };
-        let end = self.kv.first_key_after(self.keys.into(), &route).filter(|end| end[..] < KEYS_TOP[..]);
+        let end =
+            self.kv.first_key_after(self.keys.into(), &route).filter(|end| end[..] < KEYS_TOP[..]);
         // Spans that were apart may share a region now.
         while let Some(next) = span.range.end().and_then(|start| self.spans.get(start))
             && end.as_ref().is_none_or(|end| next.range.start() < end)
@@ -395,7 +397,7 @@ impl Driver {
             self.events.push_back(Event::Gap(range));
         }
         self.subscriptions += 1;
-        self.refused_since = None;
+        (self.refused_since, self.last_subscribed) = (None, Instant::now());
         if self
             .links
             .get_mut(&store)

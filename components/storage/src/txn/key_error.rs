@@ -85,6 +85,11 @@ pub(super) fn aborted(start_ts: Timestamp, key: &Key, what: &str) -> KeyError {
     abort(format!("transaction {} {what} on key {}", start_ts.0, display_key(&key.plain)))
 }
 
+/// As [`aborted`], for a transaction that can no longer commit and may be run again.
+pub(super) fn rolled_back(start_ts: Timestamp, key: &Key, what: &str) -> KeyError {
+    KeyError { is_rolled_back: true, ..aborted(start_ts, key, what) }
+}
+
 pub(super) fn too_old(ts: Timestamp, safe_point: Timestamp) -> KeyError {
     abort(format!(
         "timestamp {} is too old: versions up to the GC safe point {} may be gone; begin a new transaction",

@@ -16,7 +16,7 @@ use esker_model::Timestamp;
 use esker_raftstore::Mutation;
 
 use super::key::{self, Key};
-use super::key_error::aborted;
+use super::key_error::rolled_back;
 use super::reader::Reader;
 use crate::StorageError;
 
@@ -72,6 +72,10 @@ pub(super) fn check_fence(
     if start_ts > fence(reader, key)? {
         return Ok(());
     }
-    Err(aborted(start_ts, key, "is rolled back, because a region boundary lay among the versions")
-        .into())
+    Err(rolled_back(
+        start_ts,
+        key,
+        "is rolled back, because a region boundary lay among the versions",
+    )
+    .into())
 }

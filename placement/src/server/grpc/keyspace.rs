@@ -226,7 +226,8 @@ async fn create_unless_present(
     request: keyspacepb::CreateKeyspaceRequest,
 ) -> Result<keyspacepb::CreateKeyspaceResponse, Refusal> {
     if let Err(refusal) = create(&leader_state, &request.name, None, HashMap::new()).await {
-        let known = leader_state.facts.lock().await.keyspaces.find_named(&request.name).ok().cloned();
+        let known =
+            leader_state.facts.lock().await.keyspaces.find_named(&request.name).ok().cloned();
         // An earlier request may have ended before the stores enforced it.
         enforced(&leader_state, known.ok_or(refusal)?).await?;
     }

@@ -34,7 +34,7 @@ use tokio::time::Instant;
 use crate::reads::reserve_now;
 use crate::target::Target;
 use crate::txn::key::Key;
-use crate::txn::key_error::{Loser, abort, aborted, already_exists, locked, too_old};
+use crate::txn::key_error::{Loser, abort, aborted, already_exists, locked, rolled_back, too_old};
 use crate::txn::key_mode;
 use crate::txn::lock_wait::{Waiter, Woken};
 use crate::txn::reader::Outcome;
@@ -290,7 +290,7 @@ impl Locking {
     ) -> Result<Got, StorageError> {
         let Lock { start_ts, for_update_ts, ref primary, .. } = self.lock;
         if own.is_none() && cx.reader.is_rolled_back(key, start_ts)? {
-            return Err(aborted(start_ts, key, "is rolled back").into());
+            return Err(rolled_back(start_ts, key, "is rolled back").into());
         }
         if own.is_none() && cx.recent.may_have(cx.reader, key, start_ts) {
             check_fence(cx.reader, key, start_ts)?;

@@ -7,7 +7,7 @@ use esker_rpc::proto::kvrpcpb::{Assertion, AssertionFailed, AssertionLevel, KeyE
 use super::{Change, Check, Found, Prewrite};
 use crate::StorageError;
 use crate::txn::key::Key;
-use crate::txn::key_error::{Loser, abort, aborted, already_exists, locked, too_old};
+use crate::txn::key_error::{Loser, aborted, already_exists, locked, rolled_back, too_old};
 use crate::txn::key_mode;
 use crate::txn::reader::Versions;
 use crate::txn::record::{Lock, LockKind, WriteKind};
@@ -146,8 +146,8 @@ impl Prewrite {
     }
 
     fn lost_lock(&self, key: &Key) -> StorageError {
-        // Clients recognise this error by its first word.
-        let lost = aborted(self.lock.start_ts, key, "has lost its pessimistic lock");
-        abort(format!("PessimisticLockNotFound: {}", lost.abort)).into()
+        // TiKV's clients recognise this error by its first word.
+        let lost = rolled_back(self.lock.start_ts, key, "has lost its pessimistic lock");
+        KeyError { abort: format!("PessimisticLockNotFound: {}", lost.abort), ..lost }.into()
     }
 }
