@@ -1,6 +1,7 @@
 //! Roles, tenants and the audit log, on real nodes with TLS.
 
 mod audit;
+mod functions;
 mod matrix;
 mod nodes;
 mod readers;

@@ -12,6 +12,7 @@ use crate::common::process::{
 use bytes::Bytes;
 use esker::{Cluster, ClusterOptions};
 use esker_client::RegionInfo;
+use esker_rpc::proto::functionpb::CallRequest;
 use esker_rpc::proto::kvrpcpb::{
     ApiVersion, Context, KeyRange, KvPair, RawBatchDeleteRequest, RawBatchGetRequest,
     RawBatchPutRequest, RawBatchScanRequest, RawCasRequest, RawChecksumRequest,
@@ -633,6 +634,25 @@ async fn a_malformed_read_set_is_refused_and_nothing_is_committed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_call_with_a_large_argument_or_an_impossible_timestamp_is_refused() {
+    let (cluster, operator) = one_store().await;
+    let mut raw = Raw::connect(&operator).await;
+    let version = operator.placement().tso(1).await.expect("a timestamp").0;
+    let call = CallRequest { context: Some(raw.context()), version, ..Default::default() };
+    for (request, cause) in [
+        (CallRequest { argument: vec![0; 2 << 20].into(), ..call.clone() }, "argument"),
+        (CallRequest { version: 0, ..call.clone() }, "timestamp"),
+        (CallRequest { version: 2 * version, ..call.clone() }, "timestamp"),
+    ] {
+        let response = raw.client.kv_call(request).await.expect("a response").into_inner();
+        assert!(response.results.is_empty(), "{response:?}");
+        assert!(response.errors[0].abort.contains(cause), "{response:?}");
+    }
+    raw.assert_works().await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_client_of_another_cluster_is_refused_whatever_it_asks() {
     let (cluster, operator) = one_store().await;
     let mut raw = Raw::connect(&operator).await;
@@ -672,6 +692,7 @@ async fn a_client_of_another_cluster_is_refused_whatever_it_asks() {
         raw_compare_and_swap(RawCasRequest { key: key() });
         raw_get_key_ttl(RawGetKeyTtlRequest { key: key() });
         raw_checksum(RawChecksumRequest {});
+        kv_call(CallRequest { version: 1 });
         split_region(SplitRegionRequest { split_key: key() });
     }
     // No part of the refused write happened.

@@ -23,6 +23,7 @@ mod expiry;
 mod fault_isolation;
 mod formats;
 mod full_disk;
+mod functions;
 mod gc_space;
 mod habits;
 mod histories;

@@ -38,6 +38,7 @@ use esker_rpc::proto::esker::{
     SnapshotChunk, SnapshotHead, SnapshotTail, SplitRegionRequest, StoreDetailRequest,
     StoreStatesRequest, TransferLeaderRequest, raft_message,
 };
+use esker_rpc::proto::functionpb::CallRequest;
 use esker_rpc::proto::grpc::health::v1::HealthCheckRequest;
 use esker_rpc::proto::metapb::{self, Peer, Region};
 use esker_rpc::proto::tikvpb::BatchCommandsRequest;
@@ -327,6 +328,17 @@ fn client_calls(region: &RegionInfo) -> Vec<Call> {
                 context: c(),
                 algorithm: 0,
                 ranges: vec![KeyRange { start_key: k(), end_key: "y-o".into() }],
+            },
+        ),
+        one(
+            "/tikvpb.Tikv/KvCall",
+            CallRequest {
+                context: c(),
+                function: None,
+                argument: "argument".into(),
+                start_key: k(),
+                end_key: "y-o".into(),
+                version: 7,
             },
         ),
         one(
