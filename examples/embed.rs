@@ -3,12 +3,12 @@
 
 use std::error::Error;
 
-use esker::Node;
+use esker::{Node, prefix};
 
 #[tokio::main]
-async fn main() -> Result<(), Box<dyn Error>> {
+pub async fn main() -> Result<(), Box<dyn Error>> {
     let data_dir = tempfile::tempdir()?;
-    let node = Node::builder().data_dir(data_dir.path()).listen("127.0.0.1:0").start().await?;
+    let node = Node::builder().data_dir(data_dir.path()).start().await?;
     println!("a cluster of one node, at {}", node.address());
 
     // Requests to regions that are led on this node are function calls.
@@ -18,7 +18,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
     }
     let apple = client.get("fruit/apple").await?;
     println!("an apple is {}", String::from_utf8_lossy(&apple.unwrap_or_default()));
-    for (key, value) in client.scan("fruit/", "fruit0", 10).await? {
+    let mut fruits = client.range(prefix("fruit/"));
+    while let Some((key, value)) = fruits.next().await? {
         println!("{}: {}", String::from_utf8_lossy(&key), String::from_utf8_lossy(&value));
     }
 

@@ -2,12 +2,12 @@
 
 use std::error::Error;
 
-use esker::watch::{self, Change, Event, WatchOptions};
-use esker::{ClientError, Node, TxnClient};
+use esker::watch::{Change, Event, WatchOptions};
+use esker::{ClientError, Node, TxnClient, prefix};
 
 /// Moves `city/CITY/user/NAME` when the value of `user/NAME` changes.
 async fn update_index(db: &TxnClient, changes: &[Change]) -> Result<(), ClientError> {
-    let mut txn = db.begin_optimistic().await?;
+    db.run(async |txn| {
     for change in changes {
         let entry = |city: &[u8]| [b"city/", city, b"/", &change.key].concat();
         if let Some(city) = &change.previous {
@@ -17,19 +17,19 @@ async fn update_index(db: &TxnClient, changes: &[Change]) -> Result<(), ClientEr
             txn.put(entry(city), "").await?;
         }
     }
-    txn.commit().await.map(drop)
+Ok(())}).await
 }
 
 #[tokio::main]
-async fn main() -> Result<(), Box<dyn Error>> {
+pub async fn main() -> Result<(), Box<dyn Error>> {
     let data_dir = tempfile::tempdir()?;
-    let node = Node::builder().data_dir(data_dir.path()).listen("127.0.0.1:0").start().await?;
+    let node = Node::builder().data_dir(data_dir.path()).start().await?;
     let db = node.txn_client().await?;
     db.put("user/alice", "paris").await?;
     db.put("user/bob", "oslo").await?;
 
     let options = WatchOptions::new().snapshot(true).previous_values(true).commit_order(true);
-    let mut users = db.watch_with(watch::prefix("user/"), options).await?;
+    let mut users = db.watch_with(prefix("user/"), options).await?;
 
     db.put("user/alice", "rome").await?;
     db.put("user/carol", "rome").await?;
@@ -47,10 +47,9 @@ async fn main() -> Result<(), Box<dyn Error>> {
     }
 
     let now = db.snapshot(db.timestamp().await?);
-    for (entry, _) in now.scan("city/", "city0", 10).await? {
+    for (entry, _) in now.range(prefix("city/")).to_vec().await? {
         println!("{}", String::from_utf8_lossy(&entry));
     }
-    db.flush().await;
     node.stop().await;
     Ok(())
 }

@@ -1,42 +1,46 @@
 //! Transfers between accounts, which never lose money: `cargo run --example transfer`.
 
-use std::error::Error;
+use esker::{ClientError, Node, TxnClient, prefix};
 
-use esker::{Bytes, ClientError, Node, TxnClient};
-
-fn number(value: Option<Bytes>) -> i64 {
-    value.and_then(|value| str::from_utf8(&value).ok()?.parse().ok()).unwrap_or(0)
+#[derive(Debug, thiserror::Error)]
+enum BankError {
+    #[error("{0} has too little money")]
+    Overdrawn(String),
+    #[error(transparent)]
+    Esker(#[from] ClientError),
 }
 
-async fn transfer(bank: &TxnClient, from: &str, to: &str, sum: i64) -> Result<(), ClientError> {
-    loop {
-        let mut txn = bank.begin_optimistic().await?;
-        for (name, change) in [(from, -sum), (to, sum)] {
-            let balance = number(txn.get(format!("account/{name}")).await?);
-            txn.put(format!("account/{name}"), (balance + change).to_string()).await?;
+async fn transfer(bank: &TxnClient, from: &str, to: &str, sum: i64) -> Result<(), BankError> {
+    // The closure runs again if another transfer comes in between.
+    bank.run(async |txn| {
+        let balance = txn.get_int(format!("account/{from}")).await?.unwrap_or(0);
+        if balance < sum {
+            return Err(BankError::Overdrawn(from.to_owned()));
         }
-        match txn.commit().await {
-            // Another transfer came in between. This one has not happened, and reads again.
-            Err(error) if error.is_retryable() => continue,
-            ended => return ended.map(|_| ()),
-        }
-    }
+        txn.add(format!("account/{from}"), -sum).await?;
+        txn.add(format!("account/{to}"), sum).await?;
+        Ok(())
+    })
+    .await
 }
 
 #[tokio::main]
-async fn main() -> Result<(), Box<dyn Error>> {
+pub async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let data_dir = tempfile::tempdir()?;
-    let node = Node::builder().data_dir(data_dir.path()).listen("127.0.0.1:0").start().await?;
+    let node = Node::builder().data_dir(data_dir.path()).start().await?;
     let bank = node.txn_client().await?;
     bank.put("account/alice", "100").await?;
 
-    tokio::try_join!(transfer(&bank, "alice", "bob", 30), transfer(&bank, "alice", "carol", 20))?;
+    let pay = |to, sum| transfer(&bank, "alice", to, sum);
+    let (bob, carol, dave) = tokio::join!(pay("bob", 40), pay("carol", 40), pay("dave", 40));
+    let refusals: Vec<BankError> = [bob, carol, dave].into_iter().filter_map(Result::err).collect();
+    assert!(matches!(refusals[..], [BankError::Overdrawn(_)]), "{refusals:?}");
+    println!("one transfer was refused: {}", refusals[0]);
 
-    let now = bank.snapshot(bank.timestamp().await?);
-    for (account, balance) in now.scan("account/", "account0", 10).await? {
-        println!("{}: {}", String::from_utf8_lossy(&account), number(Some(balance)));
+    let mut accounts = bank.snapshot(bank.timestamp().await?).range(prefix("account/"));
+    while let Some((account, balance)) = accounts.next().await? {
+        println!("{}: {}", str::from_utf8(&account)?, str::from_utf8(&balance)?);
     }
-    bank.flush().await;
     node.stop().await;
     Ok(())
 }
