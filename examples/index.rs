@@ -8,16 +8,18 @@ use esker::{ClientError, Node, TxnClient, prefix};
 /// Moves `city/CITY/user/NAME` when the value of `user/NAME` changes.
 async fn update_index(db: &TxnClient, changes: &[Change]) -> Result<(), ClientError> {
     db.run(async |txn| {
-    for change in changes {
-        let entry = |city: &[u8]| [b"city/", city, b"/", &change.key].concat();
-        if let Some(city) = &change.previous {
-            txn.delete(entry(city)).await?;
+        for change in changes {
+            let entry = |city: &[u8]| [b"city/", city, b"/", &change.key].concat();
+            if let Some(city) = &change.previous {
+                txn.delete(entry(city)).await?;
+            }
+            if let Some(city) = &change.value {
+                txn.put(entry(city), "").await?;
+            }
         }
-        if let Some(city) = &change.value {
-            txn.put(entry(city), "").await?;
-        }
-    }
-Ok(())}).await
+        Ok(())
+    })
+    .await
 }
 
 #[tokio::main]

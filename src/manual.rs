@@ -8,6 +8,12 @@ struct Readme;
 #[doc = include_str!("../docs/embedding.md")]
 struct Embedding;
 
+#[doc = include_str!("../docs/retries.md")]
+struct Retries;
+
+#[doc = include_str!("../docs/layer-testing.md")]
+struct LayerTesting;
+
 #[doc = include_str!("../docs/transactions.md")]
 struct Transactions;
 

@@ -1,6 +1,7 @@
 //! Nodes and clusters inside this process, on real disks and sockets.
 
 mod failure;
+mod faults;
 mod restart;
 
 use std::os::unix::fs::MetadataExt;

@@ -19,6 +19,7 @@ mod data_loss;
 mod documented;
 mod embedding;
 mod etcd;
+mod examples;
 mod expiry;
 mod fault_isolation;
 mod formats;

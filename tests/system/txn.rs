@@ -10,6 +10,8 @@ mod locked_reads;
 mod methods;
 mod mistakes;
 mod pages;
+mod profile;
+mod run;
 mod sizes;
 mod waits;
 mod world;

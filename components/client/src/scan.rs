@@ -291,7 +291,9 @@ impl Scan {
         let request =
             PageRequest { range, reverse: self.reverse, limit, keys_only: self.keys_only };
         let read = async move { source.read(request).await.map(|page| (source, page)) };
-        self.state = State::Fetching(start(Box::pin(self.kv.operation().run(read))));
+        let first = self.range.as_ref().map_or(&[][..], |range| &range.start()[..]);
+        let operation = self.kv.operation().named("scan", first);
+        self.state = State::Fetching(start(Box::pin(operation.run(read))));
     }
 
     fn report(&mut self, last: Option<&Bytes>) {

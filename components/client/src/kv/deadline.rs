@@ -54,7 +54,7 @@ impl Operation {
         let span = tracing::debug_span!(
             target: "esker::client",
             "operation",
-            name,
+            call = name,
             key = (!key.is_empty()).then(|| tracing::field::display(show(key))),
             start_ts = self.profile.as_deref().and_then(Profile::start_ts).map(|start| start.0),
         );

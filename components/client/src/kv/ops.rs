@@ -49,7 +49,8 @@ impl KvClient {
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Bytes>, ClientError> {
         let key = owned(key);
         let make = |_: &Route| RawGetRequest { key: key.clone(), ..Default::default() };
-        let (_, response) = self.call_region_at(At::Key, &key, make).await?;
+        let operation = self.operation().named("kv.get", &key);
+        let (_, response) = operation.run(self.call_region_at(At::Key, &key, make)).await?;
         Ok((!response.not_found).then_some(response.value))
     }
 
@@ -77,21 +78,27 @@ impl KvClient {
             ttl,
             ..Default::default()
         };
-        self.call_region_at(At::Key, &key, make).await.map(|_| ())
+        let operation = self.operation().named("kv.put", &key);
+        operation.run(self.call_region_at(At::Key, &key, make)).await.map(|_| ())
     }
 
     /// Removes a key, whether it exists or not.
     pub async fn delete(&self, key: impl AsRef<[u8]>) -> Result<(), ClientError> {
         let key = owned(key);
         let request = RawDeleteRequest { key: key.clone(), ..Default::default() };
-        self.call_region(&key, request).await.map(|_| ())
+        self.operation()
+            .named("kv.delete", &key)
+            .run(self.call_region(&key, request))
+            .await
+            .map(drop)
     }
 
     /// The remaining time to live of a key.
     pub async fn get_ttl(&self, key: impl AsRef<[u8]>) -> Result<KeyTtl, ClientError> {
         let key = owned(key);
         let request = RawGetKeyTtlRequest { key: key.clone(), ..Default::default() };
-        let response = self.call_region(&key, request).await?;
+        let operation = self.operation().named("kv.get_ttl", &key);
+        let response = operation.run(self.call_region(&key, request)).await?;
         Ok(match response {
             RawGetKeyTtlResponse { not_found: true, .. } => KeyTtl::NotFound,
             RawGetKeyTtlResponse { ttl: 0, .. } => KeyTtl::Never,
@@ -160,7 +167,8 @@ impl KvClient {
             ttl,
             ..Default::default()
         };
-        let response = self.call_region(&key, request).await?;
+        let operation = self.operation().named("kv.compare_and_swap", &key);
+        let response = operation.run(self.call_region(&key, request)).await?;
         let previous = (!response.previous_not_exist).then_some(response.previous_value);
         Ok(Swap { swapped: response.succeed, previous })
     }
@@ -172,7 +180,7 @@ impl KvClient {
         keys: impl IntoIterator<Item = impl AsRef<[u8]>>,
     ) -> Result<Vec<Pair>, ClientError> {
         let keys = keys.into_iter().map(owned).collect();
-        self.operation().run(self.get_pages(keys)).await
+        self.operation().named("kv.batch_get", &[]).run(self.get_pages(keys)).await
     }
 
     async fn get_pages(&self, mut left: Vec<Bytes>) -> Result<Vec<Pair>, ClientError> {
@@ -210,19 +218,21 @@ impl KvClient {
         pairs.reverse();
         pairs.sort_by(|a, b| a.0.cmp(&b.0));
         pairs.dedup_by(|later, kept| later.0 == kept.0);
-        self.by_region(
-            pairs,
-            |(key, _)| key,
-            |(key, value)| key.len() + value.len(),
-            |pairs| {
-                let pair = |(key, value)| KvPair { key, value, ..Default::default() };
-                RawBatchPutRequest {
-                    pairs: pairs.into_iter().map(pair).collect(),
-                    ..Default::default()
-                }
-            },
-        )
-        .await
+        self.operation()
+            .named("kv.batch_put", &[])
+            .run(self.by_region(
+                pairs,
+                |(key, _)| key,
+                |(key, value)| key.len() + value.len(),
+                |pairs| {
+                    let pair = |(key, value)| KvPair { key, value, ..Default::default() };
+                    RawBatchPutRequest {
+                        pairs: pairs.into_iter().map(pair).collect(),
+                        ..Default::default()
+                    }
+                },
+            ))
+            .await
     }
 
     /// Removes keys, whether they exist or not. As atomic as [`batch_put`](Self::batch_put), and
@@ -232,13 +242,15 @@ impl KvClient {
         keys: impl IntoIterator<Item = impl AsRef<[u8]>>,
     ) -> Result<(), ClientError> {
         let keys = keys.into_iter().map(owned).collect();
-        self.by_region(
-            keys,
-            |key| key,
-            Bytes::len,
-            |keys| RawBatchDeleteRequest { keys, ..Default::default() },
-        )
-        .await
+        self.operation()
+            .named("kv.batch_delete", &[])
+            .run(self.by_region(
+                keys,
+                |key| key,
+                Bytes::len,
+                |keys| RawBatchDeleteRequest { keys, ..Default::default() },
+            ))
+            .await
     }
 
     /// Removes every key of a range, one region after another. Each region's part is atomic. After
@@ -248,7 +260,8 @@ impl KvClient {
     /// It fails, and removes nothing, if the range runs backwards or holds transactional keys.
     pub async fn delete_range(&self, range: impl IntoKeyRange) -> Result<(), ClientError> {
         let Some(range) = range.into_key_range()? else { return Ok(()) };
-        self.operation().run(self.delete_by_region(range.start().clone(), end_key(&range))).await
+        let operation = self.operation().named("kv.delete_range", range.start());
+        operation.run(self.delete_by_region(range.start().clone(), end_key(&range))).await
     }
 
     async fn delete_by_region(&self, mut cursor: Bytes, end: Bytes) -> Result<(), ClientError> {

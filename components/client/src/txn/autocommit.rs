@@ -23,12 +23,14 @@ impl TxnClient {
         key: impl AsRef<[u8]>,
         value: impl AsRef<[u8]>,
     ) -> Result<Timestamp, ClientError> {
-        self.kv.operation().run(self.autocommit(owned(key), Some(owned(value)))).await
+        let (key, value) = (owned(key), owned(value));
+        self.kv.operation().named("db.put", &key).run(self.autocommit(key, Some(value))).await
     }
 
     /// Removes one key in a transaction of its own, as [`put`](Self::put) writes one.
     pub async fn delete(&self, key: impl AsRef<[u8]>) -> Result<Timestamp, ClientError> {
-        self.kv.operation().run(self.autocommit(owned(key), None)).await
+        let key = owned(key);
+        self.kv.operation().named("db.delete", &key).run(self.autocommit(key, None)).await
     }
 
     async fn autocommit(&self, key: Bytes, value: Option<Bytes>) -> Result<Timestamp, ClientError> {

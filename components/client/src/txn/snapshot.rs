@@ -103,7 +103,8 @@ impl Snapshot {
 
     /// A key's value; `None` if there is none. A value may be empty.
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Bytes>, ClientError> {
-        self.client.kv.operation().run(self.read_key(owned(key))).await
+        let key = owned(key);
+        self.client.kv.operation().named("snapshot.get", &key).run(self.read_key(key)).await
     }
 
     async fn read_key(&self, key: Bytes) -> Result<Option<Bytes>, ClientError> {
@@ -131,7 +132,7 @@ impl Snapshot {
         keys: impl IntoIterator<Item = impl AsRef<[u8]>>,
     ) -> Result<Vec<Pair>, ClientError> {
         let keys = keys.into_iter().map(owned).collect();
-        self.client.kv.operation().run(self.read_keys(keys)).await
+        self.client.kv.operation().named("snapshot.batch_get", &[]).run(self.read_keys(keys)).await
     }
 
     async fn read_keys(&self, mut left: Vec<Bytes>) -> Result<Vec<Pair>, ClientError> {
