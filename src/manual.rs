@@ -17,6 +17,12 @@ struct LayerTesting;
 #[doc = include_str!("../docs/transactions.md")]
 struct Transactions;
 
+#[doc = include_str!("../docs/reads.md")]
+struct Reads;
+
+#[doc = include_str!("../docs/keys.md")]
+struct Keys;
+
 #[doc = include_str!("../docs/watch.md")]
 struct Watch;
 

@@ -1,15 +1,18 @@
 //! `esker kv`: single keys and ranges, as the raw clients see them.
 
 use std::ffi::OsString;
+use std::ops::Bound;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use clap::{Arg, ArgGroup, Args, Command, Subcommand};
+use esker_client::Scan;
 use esker_client::kv::KeyTtl;
 use esker_client::range::between;
 use esker_common::setting::Unit;
 use esker_common::text::display_key;
 use esker_model::limits::MAX_KEY_BYTES;
+use esker_rpc::convert::end_key;
 use serde::Serialize;
 
 use super::cluster::ClusterArguments;
@@ -24,6 +27,8 @@ const MAX_PAIRS: u32 = 1_000_000;
 
 /// The longest time to live: a hundred years.
 const MAX_TTL_S: u64 = 36_500 * 86_400;
+
+type Bounds = (Bound<Bytes>, Bound<Bytes>);
 
 /// Reads and writes keys
 ///
@@ -119,18 +124,12 @@ enum KvCommand {
     },
     /// Removes all raw keys of a range
     ///
-    /// A range that holds transactional keys is refused. Regions are cleared one after another, so
-    /// a command that fails may have removed some of the keys.
+    /// A range that holds transactional keys is refused: `esker txn delete-range` removes those.
+    /// Regions are cleared one after another, so a command that fails may have removed some of the keys.
     #[command(
         after_help = "Examples:\n  esker kv delete-range --prefix session/\n  esker kv delete-range --from a --to m"
     )]
-    DeleteRange {
-        #[command(flatten)]
-        keys: KeyArguments,
-        /// Allows a range without a start or without an end; alone, it removes every key
-        #[arg(long)]
-        unbounded: bool,
-    },
+    DeleteRange(DeletionArguments),
     /// Prints the pairs of a range in the order of their keys
     #[command(
         after_help = "Examples:\n  esker kv scan --prefix user/ --limit 10\n  esker kv scan --from a --to m --reverse"
@@ -177,13 +176,17 @@ impl KeyArguments {
     /// The start and the end of the range that satisfies all options. An empty end means unbounded.
     pub(super) fn bounds(&self) -> Result<(Bytes, Bytes), CliError> {
         let prefix = self.prefix.clone().unwrap_or_default().0;
-        let ends = [self.to.0.clone(), prefix_end(&prefix)];
+        let ends = [self.to.0.clone(), end_key(&esker_client::prefix(&prefix))];
         let to = ends.into_iter().filter(|end| !end.is_empty()).min().unwrap_or_default();
         let from = Ord::max(self.from.0.clone(), prefix);
         if !to.is_empty() && from > to {
             return Err(CliError::EmptyRange { from: Text(from), to: Text(to) });
         }
         Ok((from, to))
+    }
+
+    pub(super) fn range(&self) -> Result<Bounds, CliError> {
+        self.bounds().map(|(from, to)| between(from, to))
     }
 
     /// A flag of `delete-range` that was parsed as a key, as happens after an unset shell variable.
@@ -200,12 +203,33 @@ impl KeyArguments {
     }
 }
 
-/// The first key after all that begin with `prefix`; empty if there is none.
-fn prefix_end(prefix: &[u8]) -> Bytes {
-    let Some(last) = prefix.iter().rposition(|byte| *byte != 0xFF) else { return Bytes::new() };
-    let mut end = prefix[..=last].to_vec();
-    end[last] += 1;
-    end.into()
+/// The range of a `delete-range`.
+#[derive(Debug, Args)]
+pub(super) struct DeletionArguments {
+    #[command(flatten)]
+    keys: KeyArguments,
+    /// Allows a range without a start or without an end; alone, it removes every key
+    #[arg(long)]
+    unbounded: bool,
+}
+
+impl DeletionArguments {
+    /// The range, unless it may be wider than was meant, as after an unset shell variable.
+    pub(super) fn range(&self) -> Result<Bounds, CliError> {
+        let (from, to) = self.keys.bounds()?;
+        if (from.is_empty() || to.is_empty()) && !self.unbounded {
+            let why = "the range has no start or no end: give --prefix, or --from and --to, or add \
+                       --unbounded";
+            return Err(CliError::Usage(why.to_owned()));
+        }
+        if let Some(flag) = self.keys.taken_flag().filter(|_| !self.unbounded) {
+            return Err(CliError::Usage(format!(
+                "{flag} was taken for a key, so a value is missing before it: give that, or add \
+                 --unbounded if the key is meant"
+            )));
+        }
+        Ok(between(from, to))
+    }
 }
 
 /// The range of a command of `esker txn`.
@@ -220,8 +244,8 @@ pub(super) struct RangeArguments {
 }
 
 impl RangeArguments {
-    pub(super) fn bounds(&self) -> Result<(Bytes, Bytes), CliError> {
-        self.keys.bounds()
+    pub(super) fn range(&self) -> Result<Bounds, CliError> {
+        self.keys.range()
     }
 }
 
@@ -292,34 +316,15 @@ impl KvArguments {
                 cluster.kv().await?.delete(key.0).await?;
                 print_done(json)
             }
-            KvCommand::DeleteRange { keys, unbounded } => {
-                let (from, to) = keys.bounds()?;
-                // An unset shell variable must not delete all keys.
-                if (from.is_empty() || to.is_empty()) && !unbounded {
-                    let why = "the range has no start or no end: give --prefix, or --from and --to, \
-                               or add --unbounded";
-                    return Err(CliError::Usage(why.to_owned()));
-                }
-                if let Some(flag) = keys.taken_flag().filter(|_| !unbounded) {
-                    return Err(CliError::Usage(format!(
-                        "{flag} was taken for a key, so a value is missing before it: give that, or \
-                         add --unbounded if the key is meant"
-                    )));
-                }
-                cluster.kv().await?.delete_range(between(from, to)).await?;
+            KvCommand::DeleteRange(deletion) => {
+                let range = deletion.range()?;
+                cluster.kv().await?.delete_range(range).await?;
                 print_done(json)
             }
             KvCommand::Scan { keys, limit, reverse } => {
-                let (from, to) = keys.bounds()?;
-                let kv = cluster.kv().await?;
-                // The cap is harmless, because more pairs would not fit in memory.
-                let limit = limit.min(u64::from(u32::MAX - 1)) as u32;
-                let pairs = if reverse {
-                    kv.scan_reverse(to, from, limit + 1).await?
-                } else {
-                    kv.scan(from, to, limit + 1).await?
-                };
-                print_pairs(pairs, limit, reverse, json)
+                let range = keys.range()?;
+                let limit = usize::try_from(limit).unwrap_or(usize::MAX);
+                print_pairs(cluster.kv().await?.range(range), limit, reverse, json).await
             }
         }
     }
@@ -351,14 +356,16 @@ async fn compare_and_swap(
 }
 
 /// Prints up to `limit` pairs. If there is one more, a note says how to continue from it.
-pub(super) fn print_pairs(
-    pairs: Vec<(Bytes, Bytes)>,
-    limit: u32,
+pub(super) async fn print_pairs(
+    scan: Scan,
+    limit: usize,
     is_reverse: bool,
     json: bool,
 ) -> Result<(), CliError> {
+    let scan = if is_reverse { scan.rev() } else { scan };
+    let pairs = scan.limit(limit.saturating_add(1)).to_vec().await?;
     let mut pairs: Vec<_> = pairs.into_iter().map(Pair::from).collect();
-    let next = if pairs.len() > limit as usize { pairs.pop() } else { None };
+    let next = if pairs.len() > limit { pairs.pop() } else { None };
     if json {
         print_json(&pairs)?;
     } else {
@@ -390,15 +397,6 @@ fn pair_table(pairs: &[Pair]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_prefix_ends_after_its_last_byte_that_can_grow() {
-        for (prefix, end) in
-            [(&b"a/"[..], &b"a0"[..]), (b"a\xFF", b"b"), (b"\xFF", b""), (b"", b"")]
-        {
-            assert_eq!(prefix_end(prefix), end);
-        }
-    }
 
     #[test]
     fn pairs_print_one_a_line_with_bytes_escaped() {

@@ -6,17 +6,19 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::{Args, Subcommand};
-use esker_client::range::between;
-use esker_client::{ClientError, Snapshot, TxnClient};
+use esker_client::{ClientError, Snapshot, Transaction, TxnClient, TxnOptions};
 use esker_model::Timestamp;
 use serde::Serialize;
+use serde_json::json;
 
 use self::view::{HistoryView, LockView, lock_table};
 pub(super) use self::view::{ResolvedView, ago};
 use super::cluster::ClusterArguments;
 use super::error::CliError;
 use super::key::Text;
-use super::kv::{RangeArguments, note_more, print_pairs, stored_key};
+use super::kv::{
+    DeletionArguments, KeyArguments, RangeArguments, note_more, print_pairs, stored_key,
+};
 use super::number::{Moment, moment};
 use super::output::{note, print, print_json};
 use super::value::{PrintArguments, ValueArguments};
@@ -70,6 +72,24 @@ enum TxnCommand {
         /// The key
         #[arg(value_name = "KEY", allow_hyphen_values = true, value_parser = stored_key)]
         key: Text,
+    },
+    /// Removes all keys of a range in one transaction, and prints the timestamp of the commit
+    ///
+    /// Its cost does not grow with the number of keys. Reads as of an earlier time still find them,
+    /// until garbage collection frees their space. Raw keys stay.
+    #[command(after_help = "Examples:\n  esker txn delete-range --prefix balance/\n  \
+                            esker txn delete-range --from log/2025 --to log/2026")]
+    DeleteRange(DeletionArguments),
+    /// Prints the number of keys in a range, as of one moment
+    ///
+    /// The stores count their own keys, regions in parallel.
+    #[command(after_help = "Examples:\n  esker txn count --prefix balance/\n  \
+                            esker txn count --prefix balance/ --at -5s --stale")]
+    Count {
+        #[command(flatten)]
+        keys: KeyArguments,
+        #[command(flatten)]
+        at: AtArgument,
     },
     /// Prints the pairs of a range in the order of their keys, all as of one moment
     #[command(after_help = "Example:\n  esker txn scan --prefix balance/ --limit 10")]
@@ -147,7 +167,10 @@ struct Committed {
 
 impl TxnArguments {
     pub async fn execute(self) -> Result<(), CliError> {
-        // The value is validated before the command connects to the cluster.
+        // A value and a range to delete are validated before the command connects to the cluster.
+        if let TxnCommand::DeleteRange(deletion) = &self.command {
+            deletion.range()?;
+        }
         let value = match &self.command {
             TxnCommand::Put { value, .. } => value.read()?,
             _ => Bytes::new(),
@@ -169,20 +192,27 @@ impl TxnCommand {
             }
             TxnCommand::Put { key, .. } => print_commit(client.put(key.0, value).await?, json),
             TxnCommand::Delete { key } => print_commit(client.delete(key.0).await?, json),
+            TxnCommand::DeleteRange(deletion) => {
+                let range = deletion.range()?;
+                let delete = async move |txn: &mut Transaction| txn.delete_range(range).await;
+                let (deleted, stats) = client.run_with_stats(TxnOptions::default(), delete).await;
+                deleted?;
+                print_commit(stats.commit_ts.expect("the transaction has committed"), json)
+            }
             TxnCommand::Scan { range, at, reverse } => {
-                let (from, to) = range.bounds()?;
-                let snapshot = at.snapshot(client).await?;
-                let pairs = if reverse {
-                    snapshot.scan_reverse(to, from, range.limit + 1).await?
+                let scan = at.snapshot(client).await?.range(range.range()?);
+                print_pairs(scan, range.limit as usize, reverse, json).await
+            }
+            TxnCommand::Count { keys, at } => {
+                let count = at.snapshot(client).await?.count(keys.range()?).await?;
+                if json {
+                    print_json(&json!({ "count": count }))
                 } else {
-                    snapshot.scan(from, to, range.limit + 1).await?
-                };
-                print_pairs(pairs, range.limit, reverse, json)
+                    print(&count.to_string())
+                }
             }
             TxnCommand::Locks { range, resolve: true } => {
-                let (from, to) = range.bounds()?;
-                let resolved =
-                    ResolvedView::from(client.resolve_abandoned(between(from, to)).await?);
+                let resolved = ResolvedView::from(client.resolve_abandoned(range.range()?).await?);
                 if json { print_json(&resolved) } else { print(&resolved.to_string()) }
             }
             TxnCommand::Locks { range, resolve: false } => list_locks(client, &range, json).await,
@@ -211,8 +241,7 @@ async fn list_locks(
     range: &RangeArguments,
     json: bool,
 ) -> Result<(), CliError> {
-    let (from, to) = range.bounds()?;
-    let mut locks = client.locks(between(from, to), range.limit + 1).await?;
+    let mut locks = client.locks(range.range()?, range.limit + 1).await?;
     let next = if locks.len() > range.limit as usize { locks.pop() } else { None };
     let now = client.timestamp().await?;
     let locks: Vec<LockView> = locks.into_iter().map(|lock| LockView::new(lock, now)).collect();

@@ -311,3 +311,32 @@ async fn a_prefix_reaches_no_keyspace_and_no_client_acts_as_the_cluster() {
     assert_all_denied(&secure, ADMIN, vec![acting(Requester::Etcd)]).await;
     secure.cluster.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_tenant_enters_its_own_keyspace_and_no_other() -> Result<(), esker::ClientError> {
+    let secure = Secure::start(&[("shop", "--role client --keyspace shop")]).await;
+    for name in ["shop", "bank"] {
+        secure.kv(ADMIN).await.create_keyspace(name).await?;
+    }
+    let outside = TxnClient::new(secure.kv("shop").await);
+    assert_denied(outside.create_keyspace("more").await);
+    assert_denied(outside.keyspace("bank").await.map(drop));
+    let shop = outside.keyspace("shop").await?;
+    let mut watches = [shop.watch(..).await?, shop.kv().watch(..).await?];
+    shop.split_region(["m"]).await?;
+    shop.kv().split_region(["m"]).await?;
+    let now = shop.snapshot(shop.put("k", "v").await?);
+    shop.kv().put("k", "v").await?;
+    for scan in [now.range(..), now.range(..).rev(), shop.kv().range(..), shop.kv().range(..).rev()]
+    {
+        assert_eq!(scan.to_vec().await?, [("k".into(), "v".into())]);
+    }
+    assert_eq!(now.count(..).await?, 1);
+    for watch in &mut watches {
+        while !matches!(watch.next().await?, esker::watch::Event::Change(it) if it.key == "k") {}
+    }
+    shop.kv().delete_range(..).await?;
+    drop(watches);
+    secure.cluster.stop().await;
+    Ok(())
+}

@@ -162,3 +162,26 @@ async fn ycsb_runs_in_transactions_beside_its_raw_records() {
     assert!(status == 1 && said.contains("--mode txn"), "{said}");
     world.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_range_is_counted_and_deleted_and_earlier_snapshots_keep_it() {
+    let world = World::start().await;
+    let keys = [super::world::spread("1"), super::world::spread("2")].concat();
+    let before = world.write(&keys, "v").await.0;
+    text(&world, "kv put m/raw v").await;
+    assert_eq!(text(&world, "txn count").await, "6\n");
+    assert_eq!(json(&world, "txn count --prefix m/").await, json!({"count": 2}));
+    for unsafe_range in ["", " --prefix=", " --from b", " --to z --from --json"] {
+        assert_eq!(failure(&world, &format!("txn delete-range{unsafe_range}")).await.0, 2);
+    }
+    let deleted = json(&world, "txn delete-range --from a/2 --to t/2").await;
+    assert!(deleted["commit_ts"].as_u64() > Some(before), "{deleted}");
+    assert_eq!(text(&world, "txn scan").await, "KEY  VALUE\na/1  v\nt/2  v\n");
+    assert_eq!(text(&world, &format!("txn count --at {before}")).await, "6\n");
+    text(&world, "txn delete-range --from b --to b").await;
+    assert_eq!(text(&world, "txn count").await, "2\n");
+    assert!(text(&world, "txn delete-range --unbounded").await.starts_with("committed at "));
+    assert_eq!(text(&world, "txn count").await, "0\n");
+    assert_eq!(text(&world, "kv get m/raw").await, "v\n");
+    world.stop().await;
+}

@@ -24,6 +24,11 @@ async fn a_backward_range_fails_in_every_call_and_command() -> Result<(), Client
         snapshot.scan_reverse("a", "z", 9).await.map(drop),
         transaction.scan("z", "a", 9).await.map(drop),
         transaction.scan_reverse("a", "z", 9).await.map(drop),
+        kv.range("z".."a").next().await.map(drop),
+        snapshot.range("z"..="a").rev().to_vec().await.map(drop),
+        transaction.range("z".."a").limit(0).next().await.map(drop),
+        kv.watch("z".."a").await.map(drop),
+        client.watch("z".."a").await.map(drop),
         client.locks("z".."a", 9).await.map(drop),
         client.resolve_abandoned("z".."a").await.map(drop),
     ];
@@ -31,7 +36,15 @@ async fn a_backward_range_fails_in_every_call_and_command() -> Result<(), Client
         assert_eq!(outcome.map_err(|it| it.kind()), Err(ErrorKind::InvalidInput), "call {number}");
     }
     assert_eq!(kv.scan("m", "m", 9).await?, []);
-    for command in ["kv scan", "kv scan --reverse", "kv delete-range", "txn scan", "txn locks"] {
+    for command in [
+        "kv scan",
+        "kv scan --reverse",
+        "kv delete-range",
+        "txn scan",
+        "txn locks",
+        "txn count",
+        "txn delete-range",
+    ] {
         let (status, said) = failure(&world, &format!("{command} --from z --to a")).await;
         assert!(status == 1 && said.contains("smaller key"), "{command}: {said}");
     }
@@ -85,6 +98,7 @@ async fn raw_calls_on_transactional_keys_fail_and_change_nothing() -> Result<(),
     }
     let (status, said) = failure(&world, "kv delete-range --prefix acme/").await;
     assert!(status == 1 && said.contains("acme/orders/1"), "{said}");
+    assert!(said.contains("`esker txn delete-range`"), "{said}");
     assert!(kv.get("aa").await?.is_some());
     kv.delete_range("a".."acme/").await?;
     assert!(kv.get("aa").await?.is_none());

@@ -22,7 +22,7 @@ type Outcome = Result<(), ClientError>;
 const MIB: usize = 1 << 20;
 
 /// The numbers of pairs and the bytes of the pages that were served since the last call.
-fn take_pages(tap: &Tap) -> Vec<(usize, usize)> {
+pub(super) fn take_pages(tap: &Tap) -> Vec<(usize, usize)> {
     let mut pages = Vec::new();
     tap.seen.send_modify(|seen| {
         for (.., reply) in seen.served_requests.drain(..) {
