@@ -31,6 +31,7 @@ mod histories;
 mod http;
 mod idle;
 mod import_export;
+mod interface;
 mod java_client;
 mod large_region;
 mod logs;

@@ -44,7 +44,7 @@ fn string_length(text: &str, end: &str, is_raw: bool) -> usize {
 }
 
 /// The identifiers and punctuation of a source, each with its line. Comments and strings are skipped.
-fn tokens(mut text: &str) -> Vec<(usize, &str)> {
+pub fn tokens(mut text: &str) -> Vec<(usize, &str)> {
     let (mut found, mut line) = (Vec::new(), 1);
     while let Some(first) = text.chars().next() {
         let word = text.find(|c: char| !c.is_alphanumeric() && c != '_').unwrap_or(text.len());

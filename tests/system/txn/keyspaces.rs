@@ -19,7 +19,7 @@ fn pairs<const N: usize>(pairs: [(&'static str, &'static str); N]) -> Vec<Pair> 
 
 /// A keyspace of two regions for each kind of key, between two others. Those, and the plain keys, have
 /// `a` and `z` too.
-async fn crowded(client: &TxnClient) -> Result<(TxnClient, Vec<TxnClient>), ClientError> {
+async fn shop_among_others(client: &TxnClient) -> Result<(TxnClient, Vec<TxnClient>), ClientError> {
     let mut all = Vec::new();
     for name in ["before", "shop", "after"] {
         client.create_keyspace(name).await?;
@@ -64,7 +64,7 @@ async fn changed(watch: &mut Watch) -> Result<Bytes, ClientError> {
 async fn raw_calls_of_an_embedded_client_stay_inside_their_keyspace() -> Outcome {
     let folder = tempfile::tempdir().expect("a folder");
     let node = Node::builder().data_dir(folder.path()).start().await.expect("a node");
-    let (shop, others) = crowded(&node.txn_client().await.expect("a client")).await?;
+    let (shop, others) = shop_among_others(&node.txn_client().await.expect("a client")).await?;
     let kv = shop.kv().clone().with_scan_page(2);
     assert_eq!(kv.get("a").await?, None);
     let mut all = pairs([("a", "1"), ("b", "2"), ("m", "3"), ("n", "4"), ("z", "5")]);
@@ -101,7 +101,7 @@ async fn raw_calls_of_an_embedded_client_stay_inside_their_keyspace() -> Outcome
 #[tokio::test(flavor = "multi_thread")]
 async fn transactions_and_their_errors_show_only_the_callers_keys() -> Outcome {
     let world = World::start().await;
-    let (shop, others) = crowded(&world.client).await?;
+    let (shop, others) = shop_among_others(&world.client).await?;
     let mut watch = shop.watch("n"..).await?;
     for (async_commit, pessimistic) in [(true, false), (false, false), (true, true)] {
         let mut txn = shop.begin(options(async_commit, true, pessimistic)).await?;
@@ -145,7 +145,7 @@ async fn transactions_and_their_errors_show_only_the_callers_keys() -> Outcome {
 #[tokio::test(flavor = "multi_thread")]
 async fn range_deletions_counters_and_queues_work_inside_a_keyspace() -> Outcome {
     let world = World::start().await;
-    let (shop, others) = crowded(&world.client).await?;
+    let (shop, others) = shop_among_others(&world.client).await?;
     let fill = async |txn: &mut esker::Transaction| {
         txn.add("count", 2).await?;
         txn.put_with_ttl("session", "v", Duration::from_secs(600)).await?;
@@ -170,7 +170,7 @@ async fn range_deletions_counters_and_queues_work_inside_a_keyspace() -> Outcome
 #[tokio::test(flavor = "multi_thread")]
 async fn the_locks_of_a_dead_client_are_resolved_inside_their_keyspace() -> Outcome {
     let world = World::start().await;
-    let (shop, others) = crowded(&world.client).await?;
+    let (shop, others) = shop_among_others(&world.client).await?;
     for (value, async_commit) in [("async", true), ("two phases", false)] {
         // The commit of a primary decides the transaction, and nothing after it arrives.
         let (dying, _tap) = world.tapped(MAX_WAIT, move |request| match request {
