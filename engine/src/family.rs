@@ -18,24 +18,34 @@ pub enum Cf {
     RawLock,
     /// Raw keys that a client put into the column family `write`.
     RawWrite,
+    /// The locks of transactions on ranges of keys.
+    RangeLock,
+    /// The ranges that transactions have deleted, with the timestamps of the deletions.
+    RangeTombstone,
     /// The store's own records about its regions.
     Meta,
 }
 
 impl Cf {
-    pub const ALL: [Cf; 7] =
-        [Cf::Default, Cf::Lock, Cf::Write, Cf::Value, Cf::RawLock, Cf::RawWrite, Cf::Meta];
+    pub const ALL: [Cf; 9] = [
+        Cf::Default, Cf::Lock, Cf::Write, Cf::Value, Cf::RawLock, Cf::RawWrite, Cf::RangeLock, Cf::RangeTombstone, Cf::Meta];
+
     /// The families that hold user data. A region's content is a range of each.
-    pub const DATA: [Cf; 6] =
-        [Cf::Default, Cf::Lock, Cf::Write, Cf::Value, Cf::RawLock, Cf::RawWrite];
-    /// The families that hold transactional keys.
+    pub const DATA: [Cf; 8] =
+        [Cf::Default, Cf::Lock, Cf::Write, Cf::Value, Cf::RawLock, Cf::RawWrite, Cf::RangeLock, Cf::RangeTombstone];
+
+    /// The families that hold the records of single transactional keys.
     pub const TRANSACTIONAL: [Cf; 3] = [Cf::Lock, Cf::Write, Cf::Value];
+
+    /// The families whose records each cover a range of keys, and are stored under its start.
+    pub const FRAGMENTS: [Cf; 2] = [Cf::RangeLock, Cf::RangeTombstone];
+
     /// The families that hold raw keys.
     pub const RAW: [Cf; 3] = [Cf::Default, Cf::RawLock, Cf::RawWrite];
 
     /// Whether the family is created only when the first pair is written to it.
     pub fn is_optional(self) -> bool {
-        matches!(self, Cf::RawLock | Cf::RawWrite)
+        matches!(self, Cf::RawLock | Cf::RawWrite | Cf::RangeLock | Cf::RangeTombstone)
     }
 
     /// The name on disk.
@@ -47,6 +57,8 @@ impl Cf {
             Cf::Value => "value",
             Cf::RawLock => "raw-lock",
             Cf::RawWrite => "raw-write",
+            Cf::RangeLock => "range-lock",
+            Cf::RangeTombstone => "range-tombstone",
             Cf::Meta => "meta",
         }
     }
@@ -62,6 +74,8 @@ impl Cf {
             Cf::Value => 4,
             Cf::RawLock => 5,
             Cf::RawWrite => 6,
+            Cf::RangeLock => 7,
+            Cf::RangeTombstone => 8,
         }
     }
 

@@ -247,9 +247,7 @@ impl EngineOptions {
         let mut options = match cf {
             // Every batch rewrites the applied indexes of its regions, so insert hints pay off.
             Cf::Meta => with_insert_hints(META_PREFIX_BYTES),
-            Cf::Default | Cf::Lock | Cf::Write | Cf::Value | Cf::RawLock | Cf::RawWrite => {
-                Options::default()
-            }
+            _ => Options::default(),
         };
         let threshold = format!("max_compressed_bytes_per_kb={MAX_COMPRESSED_BYTES_PER_KIB}");
         options = with_option(options, &format!("compression_opts={{{threshold}}}"));

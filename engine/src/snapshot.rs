@@ -76,6 +76,11 @@ impl KvSnapshot {
         KvSnapshot { shared: Arc::new(SnapshotShared { read, snapshot, engine }) }
     }
 
+    /// Whether the family exists. An [optional](Cf::is_optional) one that does not is empty.
+    pub fn has_family(&self, cf: Cf) -> bool {
+        self.shared.engine.family(cf).is_some()
+    }
+
     pub fn get(&self, cf: Cf, key: &[u8]) -> Result<Option<Vec<u8>>, EngineError> {
         self.get_with(cf, key, <[u8]>::to_vec)
     }

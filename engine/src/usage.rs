@@ -77,7 +77,7 @@ impl KvEngine {
                         key.clone_into(&mut versioned_key);
                     }
                 }
-                Cf::Lock | Cf::Value | Cf::Meta => {}
+                Cf::Lock | Cf::Value | Cf::RangeLock | Cf::RangeTombstone | Cf::Meta => {}
             }
             if usage.live_bytes >= next_check {
                 if !should_continue() {

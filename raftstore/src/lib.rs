@@ -46,6 +46,7 @@ mod apply;
 pub mod command;
 mod consistency;
 mod error;
+pub mod fragment;
 mod health;
 mod log;
 mod merge;

@@ -21,7 +21,7 @@ fn families_on_disk(fixture: &Fixture) -> Vec<String> {
 fn reads_and_deletes_create_no_family_that_an_older_release_cannot_open() {
     let fixture = Fixture::on_disk();
     let engine = fixture.kv();
-    for cf in [Cf::RawLock, Cf::RawWrite] {
+    for cf in Cf::ALL.into_iter().filter(|cf| cf.is_optional()) {
         let mut batch = KvBatch::new();
         batch.delete(cf, b"k");
         batch.delete_range(cf, b"", None);
@@ -60,7 +60,7 @@ fn a_created_family_is_as_durable_as_the_others() {
 
         let engine = fixture.kv();
         for cf in Cf::DATA {
-            let expected = cf.is_optional().then(|| cf.name().as_bytes().to_vec());
+            let expected = matches!(cf, Cf::RawLock | Cf::RawWrite).then(|| cf.name().as_bytes().to_vec());
             assert_eq!(engine.get(cf, b"k").expect("a read"), expected, "{cf}");
         }
         assert_eq!(engine.get(Cf::RawLock, b"unflushed").expect("a read"), None);

@@ -2,6 +2,7 @@
 //! caller.
 
 use esker_common::text::display_key;
+use esker_engine::Cf;
 use esker_model::Epoch;
 use esker_mutants::bug;
 
@@ -120,6 +121,9 @@ impl Applier {
             match mutation {
                 MutationRef::Put { cf, key, value } => {
                     outcome.written_bytes += (key.len() + value.len()) as u64;
+                    if cf == Cf::Write {
+                        self.delegates.applies_version(key);
+                    }
                     self.batch.put(cf, key, value);
                 }
                 MutationRef::Delete { cf, key } => {

@@ -34,6 +34,7 @@ pub struct ReadDelegates {
     collected: AtomicU64,
     collections: AtomicU64,
     snapshots: AtomicU64,
+    newest_version: AtomicU64,
     tap: Arc<Tap>,
     untagged_writes: UntaggedWrites,
     pub(super) watches: Arc<Watches>,
@@ -47,6 +48,7 @@ impl Default for ReadDelegates {
             collected: AtomicU64::new(0),
             collections: AtomicU64::new(0),
             snapshots: AtomicU64::new(0),
+            newest_version: AtomicU64::new(0),
             tap: Arc::default(),
             untagged_writes: UntaggedWrites::default(),
             watches: Arc::default(),
@@ -105,6 +107,20 @@ impl ReadDelegates {
 
     pub(crate) fn installs_snapshot(&self) {
         self.snapshots.fetch_add(1, Ordering::SeqCst);
+    }
+
+    /// The highest timestamp of a version or rollback that this store has applied since it started.
+    /// Records that came in a snapshot do not count. Read it after taking a view.
+    pub fn newest_version(&self) -> Timestamp {
+        Timestamp(self.newest_version.load(Ordering::SeqCst))
+    }
+
+    /// Notes the key of a record in the family `write`, which ends with its inverted timestamp.
+    pub(crate) fn applies_version(&self, record: &[u8]) {
+        let ts = record.last_chunk().map_or(0, |inverted| !u64::from_be_bytes(*inverted));
+        if ts > self.newest_version.load(Ordering::SeqCst) {
+            self.newest_version.fetch_max(ts, Ordering::SeqCst);
+        }
     }
 
     /// The tap, which copies the changes of watched keys.

@@ -83,7 +83,9 @@ fn remove_data(
     // their contents, so if there is one, the files stay until they are compacted.
     if !kv.has_snapshot_up_to(unread_since)? {
         let (start, end) = bounds(range);
-        for cf in Cf::DATA {
+        // Deleting a file may briefly uncover an older record. An older fragment may date from
+        // before a split, and would cover keys of another region.
+        for cf in Cf::DATA.into_iter().filter(|cf| !Cf::FRAGMENTS.contains(cf)) {
             kv.delete_files_in_range(cf, start, end)?;
         }
     }

@@ -2,7 +2,8 @@
 //!
 //! The input is a committed [`Split`]. The outputs are the descriptors of the parent and its
 //! children, written together with the applied index, and an [`Effect::Split`] from which the
-//! worker creates the new peers. No data moves. Every replica accepts or refuses a split alike.
+//! worker creates the new peers. No data moves, but [fragments](crate::fragment) that cross a
+//! new boundary are divided. Every replica accepts or refuses a split alike.
 
 use esker_model::{Epoch, Peer, Region};
 use esker_mutants::bug;
@@ -10,6 +11,7 @@ use esker_mutants::bug;
 use crate::apply::{Applier, Progress};
 use crate::command::Split;
 use crate::error::{RequestError, StoreError};
+use crate::fragment;
 use crate::message::{AdminResult, ApplyResult, Effect, Waiters};
 use crate::router::validation::split_fits;
 use crate::state::{self, Applied, RegionState};
@@ -43,6 +45,11 @@ impl Applier {
             return Ok(());
         }
 
+        // The view must include the earlier entries, which may have written fragments.
+        self.write_batch_with(progress)?;
+        if !bug!(SplitKeepsFragmentsWhole) {
+            fragment::divide(&self.kv.snapshot(), &progress.region.range, &split.keys, &mut self.batch)?;
+        }
         let (parent, children) = split_descriptors(&progress.region, split);
         let mut regions = children.clone();
         regions.push(parent.clone());
