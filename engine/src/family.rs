@@ -28,11 +28,28 @@ pub enum Cf {
 
 impl Cf {
     pub const ALL: [Cf; 9] = [
-        Cf::Default, Cf::Lock, Cf::Write, Cf::Value, Cf::RawLock, Cf::RawWrite, Cf::RangeLock, Cf::RangeTombstone, Cf::Meta];
+        Cf::Default,
+        Cf::Lock,
+        Cf::Write,
+        Cf::Value,
+        Cf::RawLock,
+        Cf::RawWrite,
+        Cf::RangeLock,
+        Cf::RangeTombstone,
+        Cf::Meta,
+    ];
 
     /// The families that hold user data. A region's content is a range of each.
-    pub const DATA: [Cf; 8] =
-        [Cf::Default, Cf::Lock, Cf::Write, Cf::Value, Cf::RawLock, Cf::RawWrite, Cf::RangeLock, Cf::RangeTombstone];
+    pub const DATA: [Cf; 8] = [
+        Cf::Default,
+        Cf::Lock,
+        Cf::Write,
+        Cf::Value,
+        Cf::RawLock,
+        Cf::RawWrite,
+        Cf::RangeLock,
+        Cf::RangeTombstone,
+    ];
 
     /// The families that hold the records of single transactional keys.
     pub const TRANSACTIONAL: [Cf; 3] = [Cf::Lock, Cf::Write, Cf::Value];

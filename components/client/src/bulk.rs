@@ -130,6 +130,8 @@ pub struct Entry {
     pub commit_ts: Timestamp,
     /// When a raw pair expires, in seconds since 1970.
     pub expires_at_s: Option<u64>,
+    /// When a transactional value expires, in milliseconds of placement's time.
+    pub expires_at_ms: Option<u64>,
 }
 
 impl Entry {
@@ -140,7 +142,13 @@ impl Entry {
 
     /// The deletion of a key.
     pub fn delete(key: impl Into<Bytes>) -> Entry {
-        Entry { key: key.into(), value: None, commit_ts: Timestamp::ZERO, expires_at_s: None }
+        Entry {
+            key: key.into(),
+            value: None,
+            commit_ts: Timestamp::ZERO,
+            expires_at_s: None,
+            expires_at_ms: None,
+        }
     }
 
     /// Sets the commit timestamp.
@@ -161,6 +169,7 @@ impl Entry {
             value: (!entry.is_deleted).then_some(entry.value),
             commit_ts: Timestamp(entry.commit_ts),
             expires_at_s: Some(entry.expires_at_s).filter(|at_s| *at_s != 0),
+            expires_at_ms: Some(entry.expires_at_ms).filter(|at_ms| *at_ms != 0),
         }
     }
 
@@ -172,6 +181,7 @@ impl Entry {
             commit_ts: 0,
             // On the wire zero means never.
             expires_at_s: self.expires_at_s.map_or(0, |at_s| at_s.max(1)),
+            expires_at_ms: self.expires_at_ms.map_or(0, |at_ms| at_ms.max(1)),
         }
     }
 }

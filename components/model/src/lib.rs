@@ -25,6 +25,7 @@
 
 #![warn(missing_docs)]
 
+pub mod anchor;
 pub mod clock;
 pub mod id;
 pub mod key;

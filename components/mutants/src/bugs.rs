@@ -230,6 +230,16 @@ bugs! {
     ResumeWatchWithoutScan,
     /// An export passes over locks, and so misses commits whose second phase is not done.
     ExportPastLocks,
+    /// A split leaves a range lock or a range tombstone in the region of its first key.
+    SplitKeepsFragmentsWhole,
+    /// A read ignores the lock of a range that is being deleted.
+    ReadPastRangeLocks,
+    /// A writer ignores another transaction's range lock.
+    WritePastRangeLocks,
+    /// A scan skips a deleted range although keys in it were written again.
+    SkipRewrittenRange,
+    /// Garbage collection removes a range tombstone before the rows that it hides.
+    DropTombstonesBeforeRows,
     /// A validation checks the keys that were read, and not the ranges.
     ValidateWithoutRanges,
     /// A validation passes over locks that may commit before its timestamp.

@@ -73,17 +73,28 @@ struct Restricted {
 
 pub(crate) fn serve(
     storage: &Storage,
-    request: Request,
+    mut request: Request,
     caller: Caller,
     access: &Access,
 ) -> ResponseFuture {
+    // A key would otherwise end all of the range lock over it, which may reach beyond the tenant's prefix.
+    if let Request::ResolveLock(resolve) = &mut request
+        && resolve.ranges.is_empty()
+        && let Some(own) = access.keys().filter(|own| own.keyspace_id().is_none())
+        && let Some(own) = own.range(KeyKind::Txn)
+        && !resolve.keys.is_empty()
+    {
+        resolve.ranges.push(KeyRange { start_key: own.start().clone(), end_key: end_key(own) });
+    }
     let is_read_only = !access.may_write();
     let is_special = match &request {
         Request::Scan(_) | Request::ScanLock(_) => true,
         Request::RawScan(_) => access.keys().is_some(),
         Request::Get(_) | Request::BatchGet(_) | Request::Call(_) => is_read_only,
         Request::CheckTxnStatus(_) | Request::Cleanup(_) => is_read_only,
-        Request::ResolveLock(resolve) => is_read_only || resolve.keys.is_empty(),
+        Request::ResolveLock(resolve) => {
+            is_read_only || resolve.keys.is_empty() && resolve.ranges.is_empty()
+        }
         Request::PessimisticRollback(rollback) => rollback.keys.is_empty(),
         Request::PessimisticLock(_) => true,
         _ => false,
@@ -98,7 +109,6 @@ pub(crate) fn serve(
     let caller = Caller { tenant, ..caller };
     let restricted = Restricted { storage: storage.clone(), caller, access: access.clone() };
     Box::pin(async move {
-        let mut request = request;
         match restricted.serve(&mut request).await {
             Ok(response) => Ok(response),
             Err(Stop::Status(status)) => Err(status),
@@ -352,8 +362,12 @@ impl Restricted {
         while let Some(locks) = self.next_locks(&mut search).await? {
             let context = Some(search.context.clone());
             let steps = if self.access.may_write() {
+                let part = |lock: &LockInfo| {
+                    Some(KeyRange { start_key: lock.key.clone(), end_key: lock.range_end.clone()? })
+                };
+                let ranges = locks.iter().filter_map(part).collect();
                 let keys = locks.into_iter().map(|lock| lock.key).collect();
-                vec![ResolveLockRequest { context, keys, ..asked.clone() }]
+                vec![ResolveLockRequest { context, keys, ranges, ..asked.clone() }]
             } else {
                 self.verified_resolutions(context, locks).await?
             };

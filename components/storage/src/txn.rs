@@ -19,6 +19,7 @@
 //! | `clock` | the store's view of placement's time, and the commit wait |
 //! | `oracle` | the store's view of earlier leaders' reads and of the safe point |
 //! | `lock_wait`, `deadlock` | requests that wait for a lock, and cycles among them |
+//! | `ranges` | range locks, and the tombstones of deleted ranges |
 //! | `closed_ts` | the timestamp up to which a replica can be read without its leader |
 //! | `feed` | the change feed of watches, for raw keys too |
 //! | `gc` | the removal of versions that can no longer be read |
@@ -43,6 +44,7 @@ mod lock_table;
 mod lock_wait;
 pub(crate) mod old_locks;
 mod oracle;
+mod ranges;
 pub(crate) mod raw_writes;
 mod read_starts;
 mod reader;
@@ -76,6 +78,7 @@ pub(crate) struct Transactions {
     recent_writes: recent_writes::RecentWrites,
     raw_writes: Arc<raw_writes::RawWrites>,
     waits: Arc<lock_wait::WaitQueues>,
+    floor: ranges::Floor,
     closed: closed_ts::ClosedTsTracker,
     feeds: Arc<feed::Feeds>,
     /// Whether the store has seen a transaction. Until then, it runs no background work for them.
@@ -96,6 +99,7 @@ impl Transactions {
             recent_writes: Default::default(),
             raw_writes: Default::default(),
             waits: Default::default(),
+            floor: Default::default(),
             closed: Default::default(),
             is_used: Default::default(),
         }
@@ -140,7 +144,7 @@ impl Storage {
 /// quickly.
 pub(crate) fn holds_records(view: &KvSnapshot, range: &KeyRange) -> bool {
     let (start, end) = bounds(range);
-    [Cf::Write, Cf::Lock].into_iter().any(|cf| {
+    [Cf::Write, Cf::Lock].into_iter().chain(Cf::FRAGMENTS).any(|cf| {
         let mut records = view.iter_skip_limited(cf, start, end);
         records.seek_to_first();
         records.valid().unwrap_or(true)

@@ -60,7 +60,8 @@ fn a_created_family_is_as_durable_as_the_others() {
 
         let engine = fixture.kv();
         for cf in Cf::DATA {
-            let expected = matches!(cf, Cf::RawLock | Cf::RawWrite).then(|| cf.name().as_bytes().to_vec());
+            let expected =
+                matches!(cf, Cf::RawLock | Cf::RawWrite).then(|| cf.name().as_bytes().to_vec());
             assert_eq!(engine.get(cf, b"k").expect("a read"), expected, "{cf}");
         }
         assert_eq!(engine.get(Cf::RawLock, b"unflushed").expect("a read"), None);

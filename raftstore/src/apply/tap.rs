@@ -21,13 +21,15 @@ use esker_model::KeyRange;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
+use crate::fragment::Fragment;
+
 /// The memory that a queued change takes in addition to its key and value.
 const CHANGE_OVERHEAD_BYTES: usize = 128;
 
 /// How often [`Tap::settle`] polls a write that is in flight.
 const SETTLE_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// A change of stored keys, in [`Cf::Default`] or [`Cf::Write`].
+/// A change of stored keys, in [`Cf::Default`], [`Cf::Write`] or [`Cf::RangeTombstone`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Tapped {
     Put {
@@ -45,6 +47,11 @@ pub enum Tapped {
         cf: Cf,
         range: KeyRange,
     },
+    /// A fragment that has got a new range tombstone.
+    Tombstone {
+        range: KeyRange,
+        payload: Bytes,
+    },
     /// Changes to these keys were missed, in both column families.
     Lost(KeyRange),
 }
@@ -56,11 +63,14 @@ impl Tapped {
             + match self {
                 Tapped::Put { key, value, .. } => key.len() + value.len(),
                 Tapped::Delete { key, .. } => key.len(),
-                Tapped::DeleteRange { range, .. } | Tapped::Lost(range) => {
-                    range.start().len() + range.end().map_or(0, Bytes::len)
-                }
+                Tapped::DeleteRange { range, .. } | Tapped::Lost(range) => bounds_bytes(range),
+                Tapped::Tombstone { range, payload } => bounds_bytes(range) + payload.len(),
             }
     }
+}
+
+fn bounds_bytes(range: &KeyRange) -> usize {
+    range.start().len() + range.end().map_or(0, Bytes::len)
 }
 
 /// Ranges in key order that neither overlap nor touch.
@@ -107,6 +117,11 @@ impl Watched {
         let ranges = match cf {
             Cf::Default => &self.raw,
             Cf::Write => &self.versions,
+            Cf::RangeTombstone if let BatchChange::Put { key, value } = change => {
+                let fragment = Fragment::decode(key, value).ok().filter(|it| it.is_new)?;
+                let range = Some(fragment.range()).filter(|range| self.versions.overlaps(range))?;
+                return Some(Tapped::Tombstone { range, payload: own(fragment.payload) });
+            }
             _ => return None,
         };
         match change {

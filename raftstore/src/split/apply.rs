@@ -48,7 +48,12 @@ impl Applier {
         // The view must include the earlier entries, which may have written fragments.
         self.write_batch_with(progress)?;
         if !bug!(SplitKeepsFragmentsWhole) {
-            fragment::divide(&self.kv.snapshot(), &progress.region.range, &split.keys, &mut self.batch)?;
+            fragment::divide(
+                &self.kv.snapshot(),
+                &progress.region.range,
+                &split.keys,
+                &mut self.batch,
+            )?;
         }
         let (parent, children) = split_descriptors(&progress.region, split);
         let mut regions = children.clone();

@@ -200,7 +200,9 @@ fn check_keys(request: &Request, access: &Access) -> Result<(), Denied> {
         Request::TxnHeartBeat(it) => one(txn, &it.primary_lock),
         Request::DeleteRange(it) => access.check_range(txn, &it.start_key, &it.end_key),
         // Without keys these are for a whole region, and the store confines them.
-        Request::ResolveLock(it) => all(txn, &it.keys),
+        Request::ResolveLock(it) => {
+            all(txn, &it.keys).and_then(|()| ranges(txn, &it.ranges, false))
+        }
         Request::PessimisticRollback(it) => all(txn, &it.keys),
         // The store checks their ranges, which clients divide at the boundaries of regions.
         Request::Scan(_) | Request::ScanLock(_) | Request::RawScan(_) => Ok(()),

@@ -201,7 +201,10 @@ fn visit<'a>(
         Request::CheckSecondaryLocks(it) => named!(txn, Locks, keys(&it.keys)),
         // Without keys, these two requests apply to all locks in the region that the caller may
         // use.
-        Request::ResolveLock(it) => named!(txn, Locks, keys(&it.keys)),
+        Request::ResolveLock(it) => {
+            let ranges = it.ranges.iter().map(|of| Scanned(&of.start_key, &of.end_key));
+            named!(txn, Locks, keys(&it.keys).chain(ranges))
+        }
         Request::PessimisticRollback(it) => named!(txn, Locks, keys(&it.keys)),
         Request::Cleanup(it) => named!(txn, Locks, [Key(&it.key)]),
         Request::CheckTxnStatus(it) => named!(txn, Locks, [Key(&it.primary_key)]),

@@ -9,6 +9,7 @@ use esker_raftstore::Mutation;
 use super::Transactions;
 use super::key::Key;
 use super::lock_table::Published;
+use super::ranges::RangeChanges;
 use super::reader::{Reader, Version};
 use super::recent_writes::Recent;
 use super::record::{Lock, LockKind, Write, WriteKind};
@@ -24,6 +25,8 @@ const MAX_COLLAPSED_ROLLBACKS: u8 = 8;
 #[derive(Default)]
 pub(super) struct Changes {
     pub mutations: Vec<Mutation>,
+    /// The scheduler appends these to the mutations.
+    pub ranges: RangeChanges,
     /// The stored keys whose locks change, each with the transaction that holds it afterwards.
     pub holders: Vec<(Bytes, Option<Timestamp>)>,
     /// The memory locks that readers wait for until the changes are applied.
@@ -77,7 +80,9 @@ impl Changes {
         // this timestamp could still commit (tikv#8349).
         let has_overlapped_rollback =
             recent.may_have(reader, key, commit_ts) && reader.is_rolled_back(key, commit_ts)?;
-        let write = Write { kind, start_ts: lock.start_ts, has_overlapped_rollback };
+        let expires_at = lock.value_expires_at(commit_ts);
+        let write =
+            Write { has_overlapped_rollback, expires_at, ..Write::new(kind, lock.start_ts) };
         self.put_write(key, commit_ts, write, lock.short_value.as_deref());
         Ok(())
     }
@@ -139,7 +144,7 @@ impl Changes {
                         Some(older.next_commit()?.map_or(Timestamp::ZERO, |last| last.ts));
                 }
                 let kind = WriteKind::Rollback { is_protected, collapsed, last_commit };
-                let rollback = Write { kind, start_ts, has_overlapped_rollback: false };
+                let rollback = Write::new(kind, start_ts);
                 self.put_write(key, start_ts, rollback, None);
             }
         }

@@ -143,9 +143,11 @@ impl Storage {
         while let Some(range) = remaining.take() {
             let (locks, _) =
                 self.locks(target, range, LOCKS_PER_STEP, wanted.clone(), None).await?;
-            let keys: Vec<Key> = locks.into_iter().map(|(key, _)| key).collect();
+            let is_full = locks.len() >= LOCKS_PER_STEP;
+            let mut keys: Vec<Key> = locks.into_iter().map(|(key, _)| key).collect();
+            keys.dedup();
             self.execute_in_parts(target, &keys, &per_key).await?;
-            let last = keys.last().filter(|_| keys.len() == LOCKS_PER_STEP);
+            let last = keys.last().filter(|_| is_full);
             remaining =
                 last.map(|last| esker_model::KeyRange::from(Bytes::from(last.at(Timestamp::ZERO))));
         }

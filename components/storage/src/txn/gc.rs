@@ -2,9 +2,10 @@
 //!
 //! | a key's records at or before the safe point | outcome |
 //! |---|---|
-//! | the newest put, unless a delete is newer | kept |
-//! | the newest delete | removed after all older records, or an old value would reappear (tikv#8339) |
+//! | the newest put, unless it has expired or a delete or range tombstone is newer | kept |
+//! | the newest delete, or the newest put if it has expired | removed after all older records, or an old value would reappear (tikv#8339) |
 //! | all others, with their long values | removed |
+//! | range tombstones | removed after the whole region has been collected |
 //!
 //! A region's leader removes them through its log, under the latches of their keys. So replicas
 //! stay identical, and no command rewrites a record that was removed.
@@ -15,14 +16,18 @@ use std::sync::Arc;
 use bytes::Bytes;
 use esker_engine::Cf;
 use esker_model::{LogIndex, RegionId, Timestamp};
+use esker_mutants::bug;
 use esker_raftstore::state::bounds;
 use esker_raftstore::{Mutation, RegionSnapshot, RequestError};
 use esker_rpc::proto::kvrpcpb::{GcRequest, GcResponse};
 use futures_util::{StreamExt, stream};
 use tokio::time::sleep;
 
+use super::changes::Changes;
 use super::key::{self, Key};
 use super::key_error::abort;
+use super::ranges::Tombstones;
+use super::reader::{Reader, Version};
 use super::record::{Write, WriteKind};
 use super::scheduler::{CommandContext, Needs};
 use crate::sweep::{self, LedRegion, ROUND_INTERVAL};
@@ -77,7 +82,7 @@ struct Garbage {
     keys: Vec<Key>,
     /// The key at which the scan continues.
     remaining: Option<Bytes>,
-    /// The timestamp of the oldest record above the safe point.
+    /// The first timestamp above the safe point at which a record was written, or expires.
     next: Timestamp,
     /// The number of records read.
     read: usize,
@@ -93,6 +98,7 @@ impl Storage {
             if !self.txn().is_used() {
                 continue;
             }
+            self.refresh_floor().await;
             let before = self.known_safe_point();
             let Some(safe_point) = self.fetch_safe_point().await else { continue };
             if safe_point < before && round >= next_report {
@@ -164,6 +170,9 @@ impl Storage {
         safe_point: Timestamp,
     ) -> Result<(Timestamp, usize), StorageError> {
         let (mut from, mut next, mut read) = (Some(Bytes::new()), Timestamp::MAX, 0);
+        if bug!(DropTombstonesBeforeRows) {
+            self.collect_fragments(target, safe_point).await?;
+        }
         while let Some(start) = from {
             let step = move |view: &RegionSnapshot| find(view, &start, safe_point);
             let garbage = self.sweep_step(target, sweep::BUSY_PAUSE_FACTOR, step).await?;
@@ -178,7 +187,7 @@ impl Storage {
                 keys = keys[done..].into();
             }
         }
-        Ok((next, read))
+        Ok((next.min(self.collect_fragments(target, safe_point).await?), read))
     }
 }
 
@@ -194,6 +203,7 @@ fn find(
     let mut garbage = Garbage { keys: Vec::new(), remaining: None, next: Timestamp::MAX, read: 0 };
     // The last key whose newest put is kept.
     let mut kept = Vec::new();
+    let mut tombstones = Tombstones::new(Reader::of(view));
     while records.valid()? {
         let (stored, ts) = key::parts(records.key())?;
         if kept != stored
@@ -205,8 +215,12 @@ fn find(
         garbage.read += 1;
         if ts > safe_point {
             garbage.next = garbage.next.min(ts);
-        } else if kept != stored && Write::decode(stored, records.value())?.0.kind == WriteKind::Put
+        } else if kept != stored
+            && let (write, _) = Write::decode(stored, records.value())?
+            && write.has_value_at(safe_point)
+            && !tombstones.hides(stored, ts, safe_point)?
         {
+            garbage.next = garbage.next.min(write.expires_at.unwrap_or(Timestamp::MAX));
             stored.clone_into(&mut kept);
         } else {
             let key = Key::of_stored(stored)?;
@@ -231,25 +245,37 @@ fn collect(cx: CommandContext<'_>, safe_point: Timestamp) -> Result<usize, Stora
                 break 'keys;
             }
 
+            let has_long_value =
+                version.write.kind == WriteKind::Put && versions.short_value()?.is_none();
+            let stored = versions.tombstone()?.is_none().then_some((version, has_long_value));
             if newest.is_none() && version.write.changes_data() {
-                newest = Some(version);
-            } else {
-                changes.remove(Cf::Write, key, version.ts);
-                if version.write.kind == WriteKind::Put && versions.short_value()?.is_none() {
-                    changes.remove(Cf::Value, key, version.write.start_ts);
-                }
+                newest = Some(stored);
+            } else if let Some(older) = stored {
+                remove(changes, key, older);
                 bytes += 2 * key.stored.len() + 32;
+            } else {
+                // Older tombstones change nothing here, and a key may be under very many.
+                versions.skip_tombstones();
+                continue;
             }
             versions.advance();
         }
-        if let Some(delete) = newest.filter(|newest| newest.write.kind == WriteKind::Delete) {
-            changes.remove(Cf::Write, key, delete.ts);
+        if let Some(dead) = newest.flatten().filter(|(it, _)| !it.write.has_value_at(safe_point)) {
+            remove(changes, key, dead);
         }
         done += 1;
     }
     metrics::counter!("esker_txn_collected_records_total")
         .increment(changes.mutations.len() as u64 - 1);
     Ok(done)
+}
+
+/// Removes a record, and its long value if it has one.
+fn remove(changes: &mut Changes, key: &Key, (version, has_long_value): (Version, bool)) {
+    changes.remove(Cf::Write, key, version.ts);
+    if has_long_value {
+        changes.remove(Cf::Value, key, version.write.start_ts);
+    }
 }
 
 /// `KvGC`: collects one region now. Only placement moves the safe point, because it resolves the locks first.

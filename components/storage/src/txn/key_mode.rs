@@ -20,6 +20,7 @@ use bytes::Bytes;
 use esker_common::text::display_key;
 use esker_engine::{Cf, KvSnapshot};
 use esker_model::limits::KEYS_TOP;
+use esker_model::timestamp::MAX_PHYSICAL;
 use esker_model::{KeyRange, Timestamp, memcomparable};
 use esker_raftstore::config::RETRY_TIMEOUT;
 use esker_raftstore::raw_value::StoredValue;
@@ -30,6 +31,7 @@ use tokio::time::{sleep, timeout};
 
 use super::key::{self, Key, raw_key_error};
 use super::latches;
+use super::ranges::Tombstones;
 use super::raw_writes::{MAX_KEYS_LOOKED_UP, RawWrite};
 use super::reader::{Outcome, Reader};
 use super::record::LockKind;
@@ -56,19 +58,35 @@ fn has_raw_value(reader: Reader<'_>, key: &Key, now_s: u64) -> Result<bool, Stor
     Ok(reader.0.get_with(Cf::Default, &key.plain, is_live)? == Some(true))
 }
 
-fn has_transactional_value(reader: Reader<'_>, key: &Key) -> Result<bool, StorageError> {
-    Ok(reader.versions(key, Timestamp::MAX).next_put()?.is_some())
+/// A value that expires counts until the second after that, by the store's clock.
+fn has_transactional_value(
+    reader: Reader<'_>,
+    key: &Key,
+    now_s: u64,
+) -> Result<bool, StorageError> {
+    let now = Timestamp::new(now_s.saturating_mul(1_000).min(MAX_PHYSICAL), 0);
+    Ok(reader.versions(key, Timestamp::MAX).next_put(now)?.is_some())
 }
 
 /// The first key in this stored range that has a committed value, and that no transaction is
 /// deleting. The locks of a committed deletion may remain after its commit.
-fn first_txn_key(view: &KvSnapshot, range: &KeyRange) -> Result<Option<Bytes>, StorageError> {
+fn first_txn_key(
+    view: &KvSnapshot,
+    range: &KeyRange,
+    now_s: u64,
+) -> Result<Option<Bytes>, StorageError> {
     let ((start, end), reader) = (bounds(range), Reader::new(view));
     let mut records = view.iter_uncached(Cf::Write, start, end);
+    let mut tombstones = Tombstones::new(reader);
     records.seek_to_first();
     while records.valid()? {
         let key = Key::of_stored(key::parts(records.key())?.0)?;
-        if has_transactional_value(reader, &key)?
+        if let Some(dead) = tombstones.dead_span(&key.stored, Timestamp::MAX)? {
+            let Some(end) = dead.end() else { break };
+            records.seek(end);
+            continue;
+        }
+        if has_transactional_value(reader, &key, now_s)?
             && reader.lock(&key)?.is_none_or(|lock| lock.kind != LockKind::Delete)
         {
             return Ok(Some(key.plain));
@@ -90,7 +108,7 @@ pub(super) fn check_delete(
     start_ts: Timestamp,
     now_s: u64,
 ) -> Result<(), StorageError> {
-    if !has_raw_value(reader, key, now_s)? || has_transactional_value(reader, key)? {
+    if !has_raw_value(reader, key, now_s)? || has_transactional_value(reader, key, now_s)? {
         return Ok(());
     }
     match reader.outcome(key, start_ts)? {
@@ -268,9 +286,9 @@ impl Storage {
         if !self.detect_transactions() {
             return Ok(None);
         }
-        let parts = self.own_txn_parts(Some(&stored));
+        let (parts, now_s) = (self.own_txn_parts(Some(&stored)), self.now_s());
         let find = move || {
-            parts.iter().find_map(|part| first_txn_key(&view, part).transpose()).transpose()
+            parts.iter().find_map(|part| first_txn_key(&view, part, now_s).transpose()).transpose()
         };
         self.read_long(target.region, find).await
     }
@@ -299,7 +317,8 @@ impl Storage {
                 Reader::new(&view),
                 Key { plain: plain.clone(), stored: memcomparable::encode(plain) },
             );
-            let is_taken = reader.lock(&key)?.is_some() || has_transactional_value(reader, &key)?;
+            let is_taken = reader.lock(&key)?.is_some()
+                || has_transactional_value(reader, &key, self.now_s())?;
             if is_taken && !passes(reader, &key)? {
                 return Err(txn_key_error(plain));
             }

@@ -160,6 +160,16 @@ impl WaitQueues {
         }
     }
 
+    /// Wakes the requests that wait for a transaction which is releasing a range lock. Those that wait
+    /// for another of its locks join their queues again. The command must hold its region's latch.
+    pub fn released(&self, holder: Timestamp) {
+        let mut queues = self.queues.lock();
+        let mut held: Vec<_> =
+            queues.iter_mut().filter(|(_, it)| it.holder == Some(holder)).collect();
+        held.sort_unstable_by_key(|(key, _)| *key);
+        held.into_iter().for_each(|(_, queue)| queue.set_holder(None));
+    }
+
     /// Checks the invariants of `queues` and `count`, in debug builds.
     fn check_invariants(&self, queues: &HashMap<Bytes, Queue>) {
         debug_assert!(queues.values().all(|queue| !queue.waiters.is_empty()), "a queue is empty");

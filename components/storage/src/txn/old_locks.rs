@@ -5,9 +5,10 @@
 
 use bytes::Bytes;
 use esker_engine::Cf;
-use esker_model::Timestamp;
+use esker_model::{KeyRange, Timestamp};
 
 use super::key::Key;
+use super::reader::Reader;
 use super::record::Lock;
 use crate::{Storage, StorageError};
 
@@ -50,6 +51,11 @@ impl Storage {
             }
             examine(locks.key(), locks.value())?;
             locks.next();
+        }
+        for found in
+            Reader::new(&view).range_locks(&KeyRange::all(), MAX_EXAMINED_LOCKS, |_| true)?
+        {
+            examine(&found.key.stored, &found.lock.encode())?;
         }
         for (stored, record) in self.volatile_lock_records() {
             examine(&stored, &record)?;

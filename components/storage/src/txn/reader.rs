@@ -1,18 +1,30 @@
-//! The MVCC reader: the lock, versions and values of one key, as a view has them.
+//! The MVCC reader: the lock, versions and values of one key, as a view has them. A range tombstone
+//! appears among the versions of each key that it covers, as a delete.
 
 use bytes::Bytes;
 use esker_common::text::display_key;
 use esker_engine::{Cf, KvIter, KvSnapshot};
-use esker_model::Timestamp;
+use esker_model::{KeyRange, Timestamp};
+use esker_raftstore::RegionSnapshot;
+use esker_raftstore::fragment::{Fragment, Fragments};
+use esker_raftstore::state::bounds;
 
 use super::key::{self, Key};
+use super::ranges::Stack;
 use super::record::{Lock, Write, WriteKind};
 use super::volatile_locks::RegionLocks;
 use crate::StorageError;
 
 /// Reads records of keys that the caller knows to be in the view's region.
 #[derive(Clone, Copy)]
-pub(super) struct Reader<'a>(pub &'a KvSnapshot, Option<&'a RegionLocks>);
+pub(super) struct Reader<'a>(
+    pub &'a KvSnapshot,
+    Option<&'a RegionLocks>,
+    Option<FragmentsFrom<'a>>,
+);
+
+/// The lowest key at which the reader's fragments may begin.
+type FragmentsFrom<'a> = &'a [u8];
 
 /// A transaction's outcome, according to one key's records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,16 +53,68 @@ pub(super) struct Versions<'a> {
     reader: Reader<'a>,
     key: &'a Key,
     records: KvIter,
+    /// Positioned at the fragment that may contain the key.
+    tombstones: Option<Fragments>,
+    /// The tombstones above this timestamp have been passed.
+    tombstones_from: Timestamp,
 }
 
 impl<'a> Reader<'a> {
     pub fn new(view: &'a KvSnapshot) -> Self {
-        Reader(view, None)
+        let has_fragments = Cf::FRAGMENTS.into_iter().any(|cf| view.has_family(cf));
+        Reader(view, None, has_fragments.then_some(&[]))
+    }
+
+    /// A reader for one region. If the region has no fragments, its keys are not looked up in them.
+    pub fn of(view: &'a RegionSnapshot) -> Self {
+        let (data, (start, end)) = (view.uncounted(), bounds(&view.descriptor().range));
+        let has_fragments = Cf::FRAGMENTS.into_iter().filter(|cf| data.has_family(*cf)).any(|cf| {
+            let mut fragments = data.iter_skip_limited(cf, start, end);
+            fragments.seek_to_first();
+            fragments.valid().unwrap_or(true)
+        });
+        Reader(data, None, has_fragments.then_some(start))
+    }
+
+    /// A reader that sees neither range locks nor range tombstones.
+    pub fn without_fragments(self) -> Self {
+        Reader(self.0, self.1, None)
+    }
+
+    pub fn may_have_fragments(self) -> bool {
+        self.2.is_some()
+    }
+
+    /// A cursor over a family of fragments, or `None` if it is known to be empty.
+    pub fn fragments(self, cf: Cf) -> Option<Fragments> {
+        self.2.filter(|_| self.0.has_family(cf)).map(|lowest| Fragments::new(self.0, cf, lowest))
+    }
+
+    /// Visits the fragments that overlap a stored range, in order, for as long as `visit` returns true.
+    pub fn visit_fragments(
+        self,
+        cf: Cf,
+        range: &KeyRange,
+        mut visit: impl FnMut(Fragment<'_>) -> Result<bool, StorageError>,
+    ) -> Result<(), StorageError> {
+        let Some(mut fragments) = self.fragments(cf) else { return Ok(()) };
+        fragments.seek(range.start())?;
+        while let Some(fragment) = fragments.here()?.filter(|it| range.is_above(it.start))
+            && visit(fragment)?
+        {
+            fragments.advance();
+        }
+        Ok(())
     }
 
     /// Makes the reader also see in-memory pessimistic locks. Only commands need them.
     pub fn with_volatile_locks(self, locks: Option<&'a RegionLocks>) -> Self {
-        Reader(self.0, locks)
+        Reader(self.0, locks, self.2)
+    }
+
+    /// The stored keys and the records of the locks in a range that are only in memory, in order.
+    pub fn volatile_locks_in(self, range: &KeyRange) -> Vec<(Bytes, Bytes)> {
+        self.1.map(|locks| locks.within(range)).unwrap_or_default()
     }
 
     /// The lock, if it is only in memory.
@@ -92,13 +156,16 @@ impl<'a> Reader<'a> {
     pub fn versions(self, key: &'a Key, from: Timestamp) -> Versions<'a> {
         let mut records = self.0.iter_versions(&key.stored);
         records.seek(&key.at(from));
-        Versions { reader: self, key, records }
+        let mut tombstones = self.fragments(Cf::RangeTombstone);
+        tombstones.iter_mut().for_each(|tombstones| tombstones.seek_for(&key.stored));
+        Versions { reader: self, key, records, tombstones, tombstones_from: from }
     }
 
     pub fn outcome(self, key: &'a Key, start_ts: Timestamp) -> Result<Outcome, StorageError> {
         // Search past newer commits of other transactions, which must not hide this one's
         // (tikv#12369).
-        let mut versions = self.versions(key, Timestamp::MAX);
+        // A tombstone says nothing about the transaction's lock on this key, which may outlast it.
+        let mut versions = self.without_fragments().versions(key, Timestamp::MAX);
         while let Some(Version { ts, write }) =
             versions.here()?.filter(|found| found.ts >= start_ts)
         {
@@ -138,6 +205,9 @@ impl<'a> Reader<'a> {
 impl Versions<'_> {
     /// The current record, or `None` after the last one.
     pub fn here(&self) -> Result<Option<Version>, StorageError> {
+        if let Some(tombstone) = self.tombstone()? {
+            return Ok(Some(tombstone));
+        }
         if !self.records.valid()? {
             return Ok(None);
         }
@@ -145,8 +215,23 @@ impl Versions<'_> {
         Ok(Some(Version { ts, write: Write::decode(stored, self.records.value())?.0 }))
     }
 
+    /// The current record, if that is a range tombstone. A tombstone comes after the
+    /// key's own record at the same timestamp, which it does not hide.
+    pub fn tombstone(&self) -> Result<Option<Version>, StorageError> {
+        let Some(fragments) = &self.tombstones else { return Ok(None) };
+        let Some(over) = fragments.here()?.filter(|it| it.is_above(&self.key.stored)) else {
+            return Ok(None);
+        };
+        let own = self.records.valid()?.then(|| key::parts(self.records.key())).transpose()?;
+        let deleted = Stack::of(over)?.up_to(self.tombstones_from);
+        Ok(deleted.filter(|deleted| own.is_none_or(|(_, own)| own < deleted.ts)))
+    }
+
     /// The short value of the current record.
     pub fn short_value(&self) -> Result<Option<&[u8]>, StorageError> {
+        if self.tombstone()?.is_some() {
+            return Ok(None);
+        }
         Ok(Write::decode(&self.key.stored, self.records.value())?.1)
     }
 
@@ -156,9 +241,17 @@ impl Versions<'_> {
         self.reader.with_value(stored, start_ts, self.short_value()?, Bytes::copy_from_slice)
     }
 
-    /// Moves to the next older record.
+    /// Moves to the next older record. [`here`](Self::here) must have found one.
     pub fn advance(&mut self) {
-        self.records.next();
+        match self.tombstone() {
+            Ok(Some(tombstone)) => self.tombstones_from = tombstone.ts.previous(),
+            _ => self.records.next(),
+        }
+    }
+
+    /// Leaves out all further range tombstones.
+    pub fn skip_tombstones(&mut self) {
+        self.tombstones = None;
     }
 
     /// Skips rollbacks, and returns the first other record from the current one on.
@@ -192,8 +285,9 @@ impl Versions<'_> {
         }
     }
 
-    /// Like `next_change`, but returns only a put. `None` means that the key has no value.
-    pub fn next_put(&mut self) -> Result<Option<Version>, StorageError> {
-        Ok(self.next_change()?.filter(|found| found.write.kind == WriteKind::Put))
+    /// Like `next_change`, but returns only a put that has not expired at `now`. `None` means that the
+    /// key has no value.
+    pub fn next_put(&mut self, now: Timestamp) -> Result<Option<Version>, StorageError> {
+        Ok(self.next_change()?.filter(|found| found.write.has_value_at(now)))
     }
 }

@@ -19,6 +19,7 @@ pub mod validate;
 
 use bytes::Bytes;
 use esker_model::{PeerId, RegionId, Timestamp};
+use esker_mutants::bug;
 use esker_raftstore::RequestError;
 use esker_rpc::proto::kvrpcpb::write_conflict::Reason;
 use esker_rpc::proto::kvrpcpb::{Context, IsolationLevel, KeyError, KeyRange};
@@ -34,6 +35,8 @@ use crate::{Storage, StorageError};
 #[derive(Clone)]
 struct ReadContext {
     ts: Timestamp,
+    /// The timestamp by which values expire. It is `ts`, unless the read asks for the newest versions.
+    now: Timestamp,
     level: IsolationLevel,
     /// The transactions whose locks the client has found harmless, and those that it has found
     /// committed at or before its timestamp. Both lists are sorted.
@@ -67,6 +70,24 @@ enum LockCheck {
 
 impl ReadContext {
     fn check_lock(&self, key: &Bytes, lock: &Lock) -> Result<LockCheck, StorageError> {
+        self.check_any_lock(key, lock, false)
+    }
+
+    /// Fails if a range lock blocks the read of this key. The read never takes such a lock for
+    /// committed: it may be a late duplicate, above which others have written since.
+    fn check_range_lock(&self, key: &Bytes, lock: &Lock) -> Result<(), StorageError> {
+        match self.check_any_lock(key, lock, true)? {
+            LockCheck::Blocks(error) if !bug!(ReadPastRangeLocks) => Err(StorageError::Key(error)),
+            _ => Ok(()),
+        }
+    }
+
+    fn check_any_lock(
+        &self,
+        key: &Bytes,
+        lock: &Lock,
+        is_range: bool,
+    ) -> Result<LockCheck, StorageError> {
         let is_among = |known: &[KnownTxn]| {
             let first = known.partition_point(|(start_ts, _)| *start_ts < lock.start_ts.0);
             let mut same = known[first..].iter().take_while(|(ts, _)| *ts == lock.start_ts.0);
@@ -85,13 +106,17 @@ impl ReadContext {
         // the commit yet (tidb#43583).
         let is_open_primary = self.ts == Timestamp::MAX
             && lock.primary == key
+            && !is_range
             && !lock.is_async
             && self.mode == ReadMode::Leader;
         if lock.start_ts.max(lock.min_commit_ts) > self.ts || is_open_primary {
             return Ok(LockCheck::Passed);
         }
         match self.mode {
-            _ if is_among(&self.committed) => Ok(LockCheck::Committed),
+            // A lock does not say when its value expires, because that depends on the commit timestamp.
+            _ if is_among(&self.committed) && !is_range && lock.value_ttl_ms.is_none() => {
+                Ok(LockCheck::Committed)
+            }
             // Do not report the lock: the leader may have removed it long ago.
             ReadMode::Closed(region, peer) => Err(RequestError::DataIsNotReady {
                 region,
@@ -154,6 +179,7 @@ impl Storage {
         let (region, ts) = (target.region, Timestamp(version));
         let mut reading = ReadContext {
             ts,
+            now: if ts == Timestamp::MAX { self.txn().clock.issued() } else { ts },
             level,
             resolved,
             committed,

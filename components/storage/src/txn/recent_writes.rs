@@ -65,7 +65,8 @@ impl Recent<'_> {
     /// Whether the key may have a record at or after `since`.
     pub fn may_have(self, reader: Reader<'_>, key: &Key, since: Timestamp) -> bool {
         let may_have = since <= self.inherited
-            || since.0 <= self.recent_writes.newest(&key.stored).load(SeqCst);
+            || since.0 <= self.recent_writes.newest(&key.stored).load(SeqCst)
+            || reader.is_deleted_since(&key.stored, since).unwrap_or(true);
         let newest = || reader.versions(key, Timestamp::MAX).here().ok().flatten();
         debug_assert!(
             may_have || newest().is_none_or(|newest| newest.ts < since),

@@ -3,6 +3,7 @@
 use bytes::{BufMut, Bytes};
 use esker_common::text::display_key;
 use esker_model::Timestamp;
+use esker_model::timestamp::MAX_PHYSICAL;
 use esker_rpc::proto::kvrpcpb::{LockInfo, Op};
 use prost::Message;
 
@@ -51,6 +52,8 @@ pub(super) struct Lock {
     /// The transaction's other keys. Only the primary lock of an async commit has them.
     pub secondaries: Vec<Bytes>,
     pub short_value: Option<Bytes>,
+    /// The value expires this many milliseconds after the commit timestamp.
+    pub value_ttl_ms: Option<u64>,
     /// A pessimistic lock that was taken although the key has a version after the request's timestamp.
     pub with_conflict: bool,
     /// Whether readers must wait for the transaction, instead of raising `min_commit_ts`.
@@ -82,6 +85,8 @@ struct StoredLock {
     short_value: Option<Bytes>,
     #[prost(bool, tag = "11")]
     with_conflict: bool,
+    #[prost(uint64, optional, tag = "15")]
+    value_ttl_ms: Option<u64>,
     #[prost(bool, tag = "20")]
     is_pinned: bool,
 }
@@ -100,6 +105,7 @@ impl Lock {
             is_async: false,
             secondaries: Vec::new(),
             short_value: None,
+            value_ttl_ms: None,
             with_conflict: false,
             is_pinned: false,
         }
@@ -112,6 +118,12 @@ impl Lock {
     /// Whether its commit changes what readers see.
     pub fn changes_data(&self) -> bool {
         matches!(self.kind, LockKind::Put | LockKind::Delete)
+    }
+
+    /// When its value expires, if it commits at `commit_ts`.
+    pub fn value_expires_at(&self, commit_ts: Timestamp) -> Option<Timestamp> {
+        let at_ms = commit_ts.physical().saturating_add(self.value_ttl_ms?);
+        Some(Timestamp::new(at_ms.min(MAX_PHYSICAL), 0))
     }
 
     pub fn has_long_value(&self) -> bool {
@@ -178,6 +190,7 @@ impl Lock {
             is_async: self.is_async,
             secondaries: self.secondaries,
             short_value: self.short_value,
+            value_ttl_ms: self.value_ttl_ms,
             with_conflict: self.with_conflict,
             is_pinned: self.is_pinned,
         };
@@ -204,6 +217,7 @@ impl Lock {
             is_async: stored.is_async,
             secondaries: stored.secondaries,
             short_value: stored.short_value,
+            value_ttl_ms: stored.value_ttl_ms,
             with_conflict: stored.with_conflict,
             is_pinned: stored.is_pinned,
         })
@@ -238,11 +252,12 @@ pub(super) enum WriteKind {
 /// A version or a rollback, without its value.
 ///
 /// ```text
-/// format: u8 | kind: u8 | flags: u8 | start_ts: u64 | last_change: u64, of a lock | the short value
+/// format: u8 | kind: u8 | flags: u8 | start_ts: u64 | last_change or expires_at: u64 | the short value
 /// format: u8 | kind: u8 | flags: u8 | start_ts: u64 | collapsed: u8 | last_commit: u64, if known
 /// ```
 ///
-/// The second form is a rollback. Its last two fields are optional, and a reader may ignore them.
+/// Only a lock has `last_change`, and only a put that expires has `expires_at`. The second form is a
+/// rollback. Its last two fields are optional, and a reader may ignore them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Write {
     pub kind: WriteKind,
@@ -251,13 +266,30 @@ pub(super) struct Write {
     /// commit timestamp. That can happen because computed commit timestamps are not unique
     /// (tikv#8349).
     pub has_overlapped_rollback: bool,
+    /// Of a put: reads at this timestamp or later do not see the value.
+    pub expires_at: Option<Timestamp>,
 }
 
 const HAS_SHORT_VALUE: u8 = 1;
 const HAS_OVERLAPPED_ROLLBACK: u8 = 2;
 const IS_PROTECTED: u8 = 4;
+const EXPIRES: u8 = 8;
 
 impl Write {
+    /// A record with all optional fields unset.
+    pub fn new(kind: WriteKind, start_ts: Timestamp) -> Write {
+        Write { kind, start_ts, has_overlapped_rollback: false, expires_at: None }
+    }
+
+    pub fn has_expired(&self, now: Timestamp) -> bool {
+        self.expires_at.is_some_and(|at| at <= now)
+    }
+
+    /// Whether this is a put that has not expired.
+    pub fn has_value_at(&self, now: Timestamp) -> bool {
+        self.kind == WriteKind::Put && !self.has_expired(now)
+    }
+
     pub fn changes_data(&self) -> bool {
         matches!(self.kind, WriteKind::Put | WriteKind::Delete)
     }
@@ -283,13 +315,14 @@ impl Write {
     pub fn encode(&self, short_value: Option<&[u8]>) -> Bytes {
         let flag = |is_set: bool, flag: u8| if is_set { flag } else { 0 };
         let flags = flag(short_value.is_some(), HAS_SHORT_VALUE)
+            | flag(self.expires_at.is_some(), EXPIRES)
             | flag(self.has_overlapped_rollback, HAS_OVERLAPPED_ROLLBACK)
             | flag(
                 matches!(self.kind, WriteKind::Rollback { is_protected: true, .. }),
                 IS_PROTECTED,
             );
-        let (kind, collapsed, skips_to) = match self.kind {
-            WriteKind::Put => (b'P', None, None),
+        let (kind, collapsed, timestamp) = match self.kind {
+            WriteKind::Put => (b'P', None, self.expires_at),
             WriteKind::Delete => (b'D', None, None),
             WriteKind::Lock { last_change } => (b'L', None, Some(last_change)),
             WriteKind::Rollback { collapsed, last_commit, .. } => {
@@ -297,12 +330,12 @@ impl Write {
             }
         };
         let value = short_value.unwrap_or_default();
-        let optional = collapsed.map_or(0, |_| 1) + skips_to.map_or(0, |_| 8);
+        let optional = collapsed.map_or(0, |_| 1) + timestamp.map_or(0, |_| 8);
         let mut out = Vec::with_capacity(11 + optional + value.len());
         out.put_slice(&[FORMAT, kind, flags]);
         out.put_u64(self.start_ts.0);
         out.extend(collapsed);
-        skips_to.into_iter().for_each(|ts| out.put_u64(ts.0));
+        timestamp.into_iter().for_each(|ts| out.put_u64(ts.0));
         out.put_slice(value);
         out.into()
     }
@@ -317,7 +350,12 @@ impl Write {
 
     fn parse(stored: &[u8]) -> Option<(Write, Option<&[u8]>)> {
         let [FORMAT, kind, flags, remaining @ ..] = stored else { return None };
-        let (start_ts, remaining) = remaining.split_first_chunk()?;
+        let (start_ts, mut remaining) = remaining.split_first_chunk()?;
+        let mut expires_at = None;
+        if flags & EXPIRES != 0 {
+            let (at, value) = remaining.split_first_chunk()?;
+            (expires_at, remaining) = (Some(Timestamp(u64::from_be_bytes(*at))), value);
+        }
         let kind = match kind {
             b'P' => WriteKind::Put,
             b'D' => WriteKind::Delete,
@@ -340,6 +378,7 @@ impl Write {
             kind,
             start_ts: Timestamp(u64::from_be_bytes(*start_ts)),
             has_overlapped_rollback: flags & HAS_OVERLAPPED_ROLLBACK != 0,
+            expires_at,
         };
         Some((write, (flags & HAS_SHORT_VALUE != 0).then_some(remaining)))
     }
@@ -367,6 +406,7 @@ mod tests {
                 txn_size: numbers[3],
                 is_async: flags[0],
                 with_conflict: flags[1],
+                value_ttl_ms: flags[0].then_some(numbers[3]),
                 is_pinned: flags[0] != flags[1],
                 secondaries: keys.into_iter().map(Bytes::from).collect(),
                 short_value: value.clone().map(Bytes::from),
@@ -380,7 +420,8 @@ mod tests {
                 (WriteKind::Rollback { is_protected: flags[0], collapsed: 0, last_commit: None }, None),
                 (WriteKind::Rollback { is_protected: flags[0], collapsed: 7, last_commit: Some(other) }, None),
             ] {
-                let write = Write { kind, start_ts, has_overlapped_rollback: flags[1] };
+                let expires_at = (kind == WriteKind::Put && flags[0]).then_some(third);
+                let write = Write { has_overlapped_rollback: flags[1], expires_at, ..Write::new(kind, start_ts) };
                 let stored = write.encode(value);
                 prop_assert_eq!(Write::parse(&stored), Some((write, value)));
             }

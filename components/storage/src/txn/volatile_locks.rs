@@ -16,7 +16,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use bytes::Bytes;
 use esker_common::quota::{Permit, Quota};
 use esker_engine::Cf;
-use esker_model::{Region, RegionId, Term, Timestamp};
+use esker_model::{KeyRange, Region, RegionId, Term, Timestamp};
 use esker_raftstore::Mutation;
 use parking_lot::{Mutex, RwLock};
 
@@ -80,6 +80,16 @@ impl RegionLocks {
     /// The record of a stored key's lock.
     pub fn get(&self, stored: &[u8]) -> Option<Bytes> {
         self.locks.lock().get(stored).map(|(record, _)| record.clone())
+    }
+
+    /// The stored keys and the records of the locks in a range, in order.
+    pub fn within(&self, range: &KeyRange) -> Vec<(Bytes, Bytes)> {
+        let locks = self.locks.lock();
+        let inside = locks.iter().filter(|(key, _)| range.contains(key));
+        let mut found: Vec<_> =
+            inside.map(|(key, (record, _))| (key.clone(), record.clone())).collect();
+        found.sort_unstable();
+        found
     }
 
     /// Keeps a command's new locks in memory, all or none. Returns whether it did.

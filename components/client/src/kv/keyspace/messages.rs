@@ -57,7 +57,6 @@ has_keys! {
     Context: [lock_primaries]
     KeyRange: [start_key; end_key]
     KvPair: [key, error]
-    LockInfo: [key, primary_lock, secondaries, shared_lock_infos]
     Mutation: [key]
     MvccInfo: [lock]
     MvccLock: [primary, secondaries]
@@ -118,7 +117,7 @@ has_keys! {
     PessimisticRollbackResponse: [errors]
     PrewriteRequest: [mutations, primary_lock, secondaries, reads, ranges]
     PrewriteResponse: [errors]
-    ResolveLockRequest: [keys]
+    ResolveLockRequest: [keys, ranges]
     ResolveLockResponse: [error]
     ScanLockRequest: [start_key; end_key]
     ScanLockResponse: [error, locks]
@@ -165,6 +164,16 @@ impl HasKeys for RawScanRequest {
 impl HasKeys for ScanRequest {
     fn rewrite(&mut self, rewrite: Rewrite) {
         rewrite_scan(&mut self.start_key, &mut self.end_key, self.reverse, rewrite);
+    }
+}
+
+impl HasKeys for LockInfo {
+    fn rewrite(&mut self, rewrite: Rewrite) {
+        self.key.rewrite(rewrite);
+        self.primary_lock.rewrite(rewrite);
+        self.secondaries.rewrite(rewrite);
+        self.shared_lock_infos.rewrite(rewrite);
+        self.range_end.iter_mut().for_each(|end| rewrite.end(end));
     }
 }
 

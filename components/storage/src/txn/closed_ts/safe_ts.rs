@@ -17,6 +17,7 @@ use tokio::time::Instant;
 
 use super::CLOSE_INTERVAL;
 use crate::txn::key;
+use crate::txn::reader::Reader;
 use crate::txn::record::Lock;
 use crate::{Storage, StorageError};
 
@@ -100,6 +101,9 @@ impl Storage {
                 least = least.min(lock.start_ts.previous());
             }
             locks.next();
+        }
+        for found in Reader::new(&view).range_locks(range, usize::MAX, Lock::changes_data)? {
+            least = least.min(found.lock.start_ts.previous());
         }
         Ok(Some(least))
     }

@@ -10,7 +10,7 @@
 //! watchers see them as any other commit.
 
 use bytes::Bytes;
-use esker_model::Timestamp;
+use esker_model::{Feature, Timestamp};
 use esker_rpc::proto::bulkpb::{IngestRequest, IngestResponse};
 
 use crate::txn::key::Key;
@@ -29,6 +29,8 @@ const LOCK_TTL_MS: u64 = 3_000;
 struct Ingest {
     /// One for each key; `None` for a deletion.
     values: Vec<Option<Bytes>>,
+    /// For each key, the time at which its value expires, in placement's milliseconds. Zero for never.
+    expiries: Vec<u64>,
     start_ts: Timestamp,
     ignores_key_modes: bool,
 }
@@ -45,6 +47,10 @@ pub(crate) async fn ingest(
     }
     let keys = entries.iter().map(|entry| Key::new(&target, &entry.key));
     let keys = keys.collect::<Result<Vec<_>, _>>()?;
+    let expiries: Vec<u64> = entries.iter().map(|entry| entry.expires_at_ms).collect();
+    if expiries.iter().any(|at_ms| *at_ms != 0) {
+        storage.require(Feature::RowExpiry)?;
+    }
     let values: Vec<_> =
         entries.into_iter().map(|entry| (!entry.is_deleted).then_some(entry.value)).collect();
     let needs = Needs {
@@ -54,7 +60,7 @@ pub(crate) async fn ingest(
         space: values.iter().any(Option::is_some),
         ..Needs::default()
     };
-    let ingest = Ingest { values, start_ts, ignores_key_modes };
+    let ingest = Ingest { values, expiries, start_ts, ignores_key_modes };
     let (response, commit_ts) =
         storage.execute(target, keys, needs, move |cx| ingest.decide(cx)).await?;
     storage.commit_wait(target.region, commit_ts).await?;
@@ -71,7 +77,7 @@ impl Ingest {
             return Ok((response, Timestamp::ZERO));
         }
         let (mut writes, mut newest, mut committed) = (Vec::new(), start_ts, Timestamp::ZERO);
-        for (key, value) in cx.keys.iter().zip(self.values) {
+        for ((key, value), expiry) in cx.keys.iter().zip(self.values).zip(self.expiries) {
             if cx.recent.may_have(cx.reader, key, start_ts) {
                 let last = cx.reader.versions(key, Timestamp::MAX).here()?;
                 if let Some(last) = last.filter(|last| last.ts > start_ts) {
@@ -82,7 +88,7 @@ impl Ingest {
                     newest = newest.max(last.ts);
                 }
             }
-            if let Some(lock) = cx.reader.lock(key)? {
+            if let Some(lock) = cx.reader.lock_for_writer(key, start_ts)? {
                 response.locks.push(Lock { secondaries: Vec::new(), ..lock }.info(&key.plain));
                 if response.locks.len() == MAX_REPORTED_LOCKS {
                     break;
@@ -94,20 +100,23 @@ impl Ingest {
                 Some(_) => key_mode::check_not_raw(cx.reader, key, cx.now_s)?,
                 None => key_mode::check_delete(cx.reader, key, start_ts, cx.now_s)?,
             }
-            writes.push((key, value));
+            let expires_at_ms = (expiry != 0 && value.is_some()).then_some(expiry);
+            writes.push((key, value, expires_at_ms));
         }
-        let Some((primary, _)) = writes.first().filter(|_| response.locks.is_empty()) else {
+        let Some((primary, ..)) = writes.first().filter(|_| response.locks.is_empty()) else {
             return Ok((response, committed));
         };
         let mut lock = Lock {
             min_commit_ts: newest.next(),
             ..Lock::new(LockKind::Put, primary.plain.clone(), start_ts, LOCK_TTL_MS)
         };
-        let keys = writes.iter().map(|(key, _)| Key::clone(key)).collect();
+        let keys = writes.iter().map(|(key, ..)| Key::clone(key)).collect();
         let published = cx.shared.lock_table.publish(keys, lock.clone());
         let commit_ts = published.min_commit_ts();
         cx.changes.published = Some(published);
-        for (key, value) in writes {
+        for (key, value, expires_at_ms) in writes {
+            lock.value_ttl_ms =
+                expires_at_ms.map(|at_ms| at_ms.saturating_sub(commit_ts.physical()));
             (lock.kind, lock.short_value) = match value {
                 Some(value) if value.len() > MAX_SHORT_VALUE_BYTES => {
                     cx.changes.put_long_value(key, start_ts, value);

@@ -24,7 +24,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use esker_model::Timestamp;
+use esker_model::{Feature, Timestamp, anchor};
 use esker_rpc::admission::responses::{ConnectionQuota, Reservation, ResponsePermit};
 use esker_rpc::proto::kvrpcpb::write_conflict::Reason;
 use esker_rpc::proto::kvrpcpb::*;
@@ -37,6 +37,7 @@ use crate::txn::key::Key;
 use crate::txn::key_error::{Loser, abort, aborted, already_exists, locked, rolled_back, too_old};
 use crate::txn::key_mode;
 use crate::txn::lock_wait::{Waiter, Woken};
+use crate::txn::ranges::{RangeWrites, lock_ranges};
 use crate::txn::reader::Outcome;
 use crate::txn::record::{Lock, LockKind};
 use crate::txn::scheduler::{CommandContext, Needs};
@@ -96,6 +97,7 @@ pub(crate) async fn pessimistic_lock(
         Ok(ms) => Duration::from_millis(ms).min(MAX_WAIT),
         Err(_) => Duration::ZERO,
     };
+    let ranges = RangeWrites::of(storage, &target, &request.ranges)?;
     drop(request);
     let waiter = storage.txn().waits.waiter(
         locking.lock.start_ts,
@@ -103,6 +105,12 @@ pub(crate) async fn pessimistic_lock(
         storage.store().clock().wall_ms(),
         caller.tenant,
     );
+    if let Some(ranges) = ranges {
+        storage.require(Feature::RangeMutations)?;
+        let asked = (ranges, locking.lock.clone());
+        Box::pin(lock_ranges(storage, target, asked, (waiter, max_wait))).await?;
+        return Ok(Default::default());
+    }
     match lock_or_wait(
         storage,
         target,
@@ -139,15 +147,7 @@ async fn lock_or_wait(
     let bytes = keys.len() * locking.lock.primary.len();
     let volatile_locks = locking.tolerates_loss;
     let needs = Needs { bytes, safe_point: true, space: true, volatile_locks, ..Needs::default() };
-    // Stop waiting if the leader or the region has changed. The next attempt then redirects the
-    // client.
-    let has_moved = || {
-        let region = storage.store().delegates().get(target.region);
-        let is_here = region.is_some_and(|region| {
-            region.leads() && region.descriptor().epoch.is_same_range(target.context.epoch)
-        });
-        !is_here || storage.store().is_stopped()
-    };
+    let has_moved = || storage.has_moved(target);
     let mut locking = locking.clone();
     loop {
         let (asked, queued) = (locking.clone(), (Instant::now() < until).then(|| waiter.clone()));
@@ -178,6 +178,18 @@ async fn lock_or_wait(
     }
 }
 
+impl Storage {
+    /// Whether the leader or the region has changed. A request then stops waiting for a lock, and its
+    /// next attempt redirects the client.
+    pub(in crate::txn) fn has_moved(&self, target: Target) -> bool {
+        let region = self.store().delegates().get(target.region);
+        let is_here = region.is_some_and(|region| {
+            region.leads() && region.descriptor().epoch.is_same_range(target.context.epoch)
+        });
+        !is_here || self.store().is_stopped()
+    }
+}
+
 impl Locking {
     fn of(
         target: &Target,
@@ -199,6 +211,7 @@ impl Locking {
                 request.lock_only_if_exists && !request.return_values,
                 "lock_only_if_exists needs return_values",
             ),
+            (!request.ranges.is_empty() && !request.mutations.is_empty(), "it has keys and ranges"),
             (forces && request.mutations.len() != 1, "the mode ForceLock is for one key"),
         ];
         if let Some((_, why)) = faults.iter().find(|(is_fault, _)| *is_fault) {
@@ -250,7 +263,7 @@ impl Locking {
         assert_eq!(cx.keys.len(), self.must_be_new.len(), "one flag for each key");
         let mut own = Vec::with_capacity(cx.keys.len());
         for key in cx.keys {
-            match cx.reader.lock(key)? {
+            match cx.reader.lock_for_writer(key, start_ts)? {
                 Some(lock) if lock.start_ts != start_ts => {
                     return match waiter.is_some_and(|waiter| waiter.join(key, Some(lock.start_ts)))
                     {
@@ -301,13 +314,15 @@ impl Locking {
         if cx.may_have_raw_values {
             key_mode::check_not_raw(cx.reader, key, cx.now_s)?;
         }
-        let mut versions = cx.reader.versions(key, Timestamp::MAX);
+        let is_anchor = anchor::is_of(&key.plain, start_ts);
+        let reader = if is_anchor { cx.reader.without_fragments() } else { cx.reader };
+        let mut versions = reader.versions(key, Timestamp::MAX);
         // Check even if the transaction holds the lock. Otherwise the statement would continue with
         // a stale value (tikv#10570).
         let newer = versions.next_commit()?.filter(|commit| commit.ts > self.read_ts);
         let mut got = Got { value: None, conflict: newer.map(|newer| newer.ts) };
         let reads = self.returns_values || self.returns_existence || must_be_new || newer.is_some();
-        let put = if reads { versions.next_put()? } else { None };
+        let put = if reads { versions.next_put(self.read_ts)? } else { None };
         if let Some(newer) = newer {
             let is_forced = self.forces
                 && !(must_be_new && put.is_some() || self.only_if_exists && put.is_none())

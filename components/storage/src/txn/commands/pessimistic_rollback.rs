@@ -7,10 +7,11 @@
 
 use std::sync::Arc;
 
-use esker_model::Timestamp;
+use esker_model::{KeyRange, Timestamp};
 use esker_rpc::proto::kvrpcpb::{PessimisticRollbackRequest, PessimisticRollbackResponse};
 
 use crate::txn::key::Key;
+use crate::txn::ranges::{Ending, Selection};
 use crate::txn::record::Lock;
 use crate::txn::scheduler::CommandContext;
 use crate::{Storage, StorageError};
@@ -32,12 +33,15 @@ pub(crate) async fn pessimistic_rollback(
         }
         Ok(())
     };
-    if request.keys.is_empty() {
+    let keys = Key::lockable(&target, &request.keys);
+    let selection = if request.keys.is_empty() {
         storage.execute_on_locks(target, is_released, release).await?;
+        Selection::Ranges(vec![KeyRange::all()])
     } else {
-        storage
-            .execute_in_parts(target, &Key::lockable(&target, &request.keys), &Arc::new(release))
-            .await?;
-    }
+        storage.execute_in_parts(target, &keys, &Arc::new(release)).await?;
+        Selection::Keys(&keys)
+    };
+    let ending = move |lock: &Lock| is_released(lock).then_some(Ending::Release);
+    storage.end_range_locks(target, selection, ending).await?;
     Ok(PessimisticRollbackResponse::default())
 }

@@ -24,11 +24,12 @@
 mod check;
 mod commit_ts;
 mod request;
+mod with_ranges;
 mod with_reads;
 mod write;
 
 use bytes::Bytes;
-use esker_model::Timestamp;
+use esker_model::{KeyRange, Timestamp};
 use esker_rpc::admission::responses::ResponsePermit;
 use esker_rpc::proto::kvrpcpb::write_conflict::Reason;
 use esker_rpc::proto::kvrpcpb::*;
@@ -38,6 +39,7 @@ use tokio::sync::oneshot;
 use crate::reads::reserve_now;
 use crate::txn::key::Key;
 use crate::txn::key_error::lock_bytes;
+use crate::txn::ranges::RangeWrites;
 use crate::txn::reader::Outcome;
 use crate::txn::record::{Lock, LockKind};
 use crate::txn::scheduler::{CommandContext, Needs};
@@ -56,6 +58,7 @@ struct Change {
     /// `None` for a key that is only checked.
     kind: Option<LockKind>,
     value: Bytes,
+    value_ttl_ms: Option<u64>,
     must_be_new: bool,
     assertion: Assertion,
     check: Check,
@@ -80,6 +83,8 @@ struct Prewrite {
     /// The fields that all of the request's locks share.
     lock: Lock,
     secondaries: Vec<Bytes>,
+    /// The stored ranges that the request deletes.
+    deleted: Vec<KeyRange>,
     is_async: bool,
     tries_one_phase: bool,
     max_commit_ts: Timestamp,
@@ -135,6 +140,7 @@ async fn prewrite_and_wait(
     }
     storage.checked(target.region, latest).await?;
     request::features(&request).try_for_each(|feature| storage.require(feature))?;
+    let ranges = RangeWrites::of(storage, &target, &request.ranges)?;
     let (keys, prewrite) = Prewrite::of(&target, request)?;
     let values = prewrite.changes.iter().map(|change| change.value.len());
     let needs = Needs {
@@ -145,6 +151,10 @@ async fn prewrite_and_wait(
         space: prewrite.changes.iter().any(|change| change.kind == Some(LockKind::Put)),
         ..Needs::default()
     };
+    if let Some(ranges) = ranges {
+        return Box::pin(with_ranges::prewrite(storage, target, (keys, prewrite), ranges, needs))
+            .await;
+    }
     let computed_ts = |response: &PrewriteResponse| {
         Timestamp(response.min_commit_ts.max(response.one_pc_commit_ts))
     };

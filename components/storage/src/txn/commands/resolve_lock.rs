@@ -3,22 +3,25 @@
 //! | the request has | it applies to |
 //! |---|---|
 //! | `keys` | the locks on these keys: of one transaction, and of those in `txn_infos` |
+//! | `ranges` | the range locks within these, and of other locks only those on `keys` |
 //! | only `txn_infos` | all locks of these transactions in the region |
 //! | neither | all locks of one transaction in the region |
 //! | no transaction at all | nothing: client-go's `GC` sends it where all old locks were pessimistic |
 //!
 //! Each lock is handled as in `KvCommit` or `KvBatchRollback`. A missing lock is not an error. A
-//! committed transaction's pessimistic lock is removed without a version.
+//! committed transaction's pessimistic lock is removed without a version. A range lock ends as a whole
+//! if any of its keys is named.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use esker_model::Timestamp;
+use esker_model::{KeyRange, Timestamp};
 use esker_rpc::proto::kvrpcpb::{ResolveLockRequest, ResolveLockResponse, TxnInfo};
 
 use super::commit::{self, commit_key};
 use super::rollback::{must_roll_back, roll_back};
-use crate::txn::key::Key;
+use crate::txn::key::{self, Key};
+use crate::txn::ranges::{Ending, Selection};
 use crate::txn::record::Lock;
 use crate::txn::scheduler::CommandContext;
 use crate::{Storage, StorageError};
@@ -54,21 +57,29 @@ pub(crate) async fn resolve_lock(
         outcomes.insert(start_ts, commit_ts);
     }
     let outcomes = Arc::new(outcomes);
-    let known = outcomes.clone();
+    let (known, of_ranges) = (outcomes.clone(), outcomes.clone());
     let per_key = move |cx: &mut CommandContext<'_>, key: &Key| resolve(cx, key, &outcomes);
-    if request.keys.is_empty() {
-        storage
-            .execute_on_locks(
-                target,
-                move |lock: &Lock| known.contains_key(&lock.start_ts),
-                per_key,
-            )
-            .await?;
-    } else {
-        storage
-            .execute_in_parts(target, &Key::lockable(&target, &request.keys), &Arc::new(per_key))
-            .await?;
+    let keys = Key::lockable(&target, &request.keys);
+    let ranges = request.ranges.iter().filter_map(|it| key::range(&it.start_key, &it.end_key));
+    let mut selection = Selection::Ranges(ranges.collect());
+    match (request.keys.is_empty(), request.ranges.is_empty()) {
+        (true, true) => {
+            let is_known = move |lock: &Lock| known.contains_key(&lock.start_ts);
+            storage.execute_on_locks(target, is_known, per_key).await?;
+            selection = Selection::Ranges(vec![KeyRange::all()]);
+        }
+        (true, false) => drop(storage.view(target).await?),
+        (false, has_no_ranges) => {
+            storage.execute_in_parts(target, &keys, &Arc::new(per_key)).await?;
+            if has_no_ranges {
+                selection = Selection::Keys(&keys);
+            }
+        }
     }
+    let ending = move |lock: &Lock| {
+        Some(of_ranges.get(&lock.start_ts)?.map_or(Ending::Release, Ending::Commit))
+    };
+    storage.end_range_locks(target, selection, ending).await?;
     Ok(ResolveLockResponse::default())
 }
 

@@ -1,6 +1,6 @@
 //! The catch-up scan, which reads a span's data from before the span began. For raw keys it returns
 //! the current values. For transactional keys it returns the versions after a timestamp, oldest
-//! first.
+//! first, and among them a delete for each range tombstone that removed a value.
 //!
 //! A scan proceeds in bounded steps, each on a new view. So a slow client pins no data, and changes
 //! to keys that the scan has passed are delivered while it continues.
@@ -19,7 +19,8 @@ use super::deletions;
 use crate::StorageError;
 use crate::time::is_live;
 use crate::txn::key::{self, Key};
-use crate::txn::reader::Reader;
+use crate::txn::ranges::Tombstones;
+use crate::txn::reader::{Reader, Version};
 use crate::txn::record::{Write, WriteKind};
 
 /// A response accepts no further change once it has this many bytes.
@@ -136,7 +137,7 @@ impl Decoder {
         let mut previous = None;
         if self.wants_previous {
             let mut older = reader().versions(&key, commit_ts.previous());
-            previous = older.next_put()?.map(|put| older.value(put)).transpose()?;
+            previous = older.next_put(commit_ts)?.map(|put| older.value(put)).transpose()?;
         }
         let (kind, start_ts, commit_ts) = (kind.into(), write.start_ts.0, commit_ts.0);
         Ok(Some(Change {
@@ -147,7 +148,62 @@ impl Decoder {
             start_ts,
             commit_ts,
             expires_at: 0,
+            expires_ts: write.expires_at.map_or(0, |ts| ts.0),
         }))
+    }
+
+    /// Adds the delete that a range tombstone means for a key. There is none if the key had no value,
+    /// or if the same transaction has written it: that version is a change of its own.
+    fn deleted_row(
+        &mut self,
+        reader: Reader<'_>,
+        stored: &[u8],
+        tombstone: Version,
+        changes: &mut Vec<Change>,
+    ) -> Result<(), StorageError> {
+        let (key, (start_ts, commit_ts)) = (Key::of_stored(stored)?, tombstone.span());
+        let mut older = reader.versions(&key, commit_ts.previous());
+        let Some(put) = older.next_put(commit_ts)? else { return Ok(()) };
+        if reader.write_at(&key, commit_ts)?.is_some_and(|(write, _)| write.changes_data())
+            || reader.own_lock(&key, start_ts)?.is_some_and(|lock| lock.changes_data())
+        {
+            return Ok(());
+        }
+        let change = Change {
+            kind: ChangeKind::Delete.into(),
+            key: key.plain.clone(),
+            previous: self.wants_previous.then(|| older.value(put)).transpose()?,
+            start_ts: start_ts.0,
+            commit_ts: commit_ts.0,
+            ..Change::default()
+        };
+        self.count(&change);
+        changes.push(change);
+        Ok(())
+    }
+
+    /// Adds the deletes of the rows that a tombstone has removed from a range, until the response is
+    /// full. Returns the rest of the range.
+    pub fn deleted_rows(
+        &mut self,
+        view: &KvSnapshot,
+        range: &KeyRange,
+        tombstone: Version,
+        changes: &mut Vec<Change>,
+    ) -> Result<Option<KeyRange>, StorageError> {
+        let (start, end) = bounds(range);
+        let mut keys = view.iter_uncached(Cf::Write, start, end);
+        keys.seek_to_first();
+        while tombstone.ts <= self.until && keys.valid()? {
+            let stored = Bytes::copy_from_slice(key::parts(keys.key())?.0);
+            if self.is_full() {
+                return Ok(range.intersection(&KeyRange::from(stored)));
+            }
+            self.records += 1;
+            self.deleted_row(Reader::new(view), &stored, tombstone, changes)?;
+            pass_versions(&mut keys, &stored)?;
+        }
+        Ok(None)
     }
 
     /// Continues these scans in turn, until the response is full. A new scan begins with the range
@@ -211,31 +267,40 @@ impl Decoder {
         // are sorted newest first.
         let mut keys = view.iter_uncached(Cf::Write, start, end);
         let mut records = view.iter(Cf::Write, start, end);
+        let mut tombstones = Tombstones::new(Reader::new(view));
         keys.seek(&scan.cursor.key);
         while keys.valid()? {
             let (stored, newest) = key::parts(keys.key())?;
             let key = Bytes::copy_from_slice(stored);
             let mut after = if key == scan.cursor.key { scan.cursor.after } else { scan.since };
-            let (mut is_positioned, mut is_after_rollback) = (false, false);
+            let stack = tombstones.of(&key)?;
+            let (mut is_positioned, mut may_stop) = (false, true);
             loop {
-                // Do not stop at a rollback: an older lock may still commit below it, and the next
-                // step would begin above that commit.
-                if self.is_full() && !is_after_rollback {
+                // Do not stop at a record without data: an older lock, or a range lock, may still commit
+                // at or below it, and the next step would begin above that commit.
+                if self.is_full() && may_stop {
                     return Ok(Some(Cursor { key, after }));
                 }
                 self.records += 1;
-                if after >= newest.min(self.until) {
-                    break;
+                let mut next = None;
+                if after < newest.min(self.until) {
+                    if std::mem::replace(&mut is_positioned, true) {
+                        records.prev();
+                    } else {
+                        records.seek_for_prev(&key::at(&key, after.next()));
+                    }
+                    let is_there = records.valid()?;
+                    assert!(is_there, "both iterators have the key's newest record");
+                    next = Some(key::parts(records.key())?.1);
                 }
-                if std::mem::replace(&mut is_positioned, true) {
-                    records.prev();
-                } else {
-                    records.seek_for_prev(&key::at(&key, after.next()));
+                // Of the tombstones up to the next record, only the first can find a value.
+                let limit = next.unwrap_or(Timestamp::MAX).min(self.until);
+                if let Some(tombstone) = stack.first_above(after).filter(|it| it.ts <= limit) {
+                    self.deleted_row(Reader::new(view), &key, tombstone, changes)?;
                 }
-                let is_there = records.valid()?;
-                assert!(is_there, "both iterators have the key's newest record");
-                after = key::parts(records.key())?.1;
-                is_after_rollback = Write::decode(records.key(), records.value())?.0.is_rollback();
+                let Some(next) = next else { break };
+                after = next;
+                may_stop = Write::decode(records.key(), records.value())?.0.changes_data();
                 if let Some(change) = self.version(Some(view), records.key(), records.value())? {
                     self.count(&change);
                     changes.push(change);
@@ -275,7 +340,7 @@ mod tests {
         let options = EngineOptions::in_memory(MemoryEnv::new());
         let engine = KvEngine::open(Path::new("/kv"), &options).unwrap();
         let write = |stored: &[u8], kind, start, at| {
-            let record = Write { kind, start_ts: Timestamp(start), has_overlapped_rollback: false };
+            let record = Write::new(kind, Timestamp(start));
             let mut batch = KvBatch::new();
             batch.put(Cf::Write, &key::at(stored, Timestamp(at)), &record.encode(None));
             engine.write(&batch).unwrap();

@@ -7,7 +7,9 @@
 //!   view has it.
 //! - A queued raw change is always sent, and the scan omits its key. So the end of the scan is
 //!   reported after the queued changes.
-//!   reported behind the queue.
+//!
+//! A queued range tombstone becomes a delete of each row that it removed. It keeps its place in the
+//! queue until they have all been sent.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -262,6 +264,16 @@ impl Builder {
                         continue;
                     }
                 }
+                Item::Deletion(id, deletion) => {
+                    let (range, tombstone) = &mut **deletion;
+                    let span = session.spans.get(&*id).filter(|span| tombstone.ts > span.since);
+                    let passed = span.and_then(|span| {
+                        let unscanned = span.cursor.as_ref().map(|cursor| cursor.key.clone());
+                        KeyRange::new(Bytes::new(), unscanned).ok()?.intersection(range)
+                    });
+                    let Some(passed) = passed else { continue };
+                    *range = passed;
+                }
                 Item::Resolved(resolution) => {
                     resolution.spans.retain(|(id, _)| session.spans.contains_key(id));
                 }
@@ -278,6 +290,7 @@ impl Builder {
                 &shared.change,
                 Tapped::Put { cf: Cf::Write, key, value } if self.decoder.needs_view(key, value)
             ),
+            Item::Deletion(..) => true,
             _ => false,
         })
     }
@@ -292,6 +305,16 @@ impl Builder {
                     if let Some(change) = self.change(view, span, &shared.change)? {
                         self.decoder.count(&change);
                         self.update(span).changes.push(change);
+                    }
+                }
+                Item::Deletion(span, deletion) => {
+                    let ((range, tombstone), mut changes) = (*deletion, Vec::new());
+                    let view = view.expect("a deletion needs a view");
+                    self.note_read(span, tombstone.ts.previous());
+                    let left = self.decoder.deleted_rows(view, &range, tombstone, &mut changes)?;
+                    self.update(span).changes.append(&mut changes);
+                    if let Some(left) = left {
+                        self.taken.push_front(Item::Deletion(span, (left, tombstone).into()));
                     }
                 }
                 Item::Resolved(resolution) => {
@@ -342,7 +365,7 @@ impl Builder {
                     _ => None,
                 }
             }
-            Tapped::Lost(_) => unreachable!("a loss ends spans, and is not queued"),
+            Tapped::Tombstone { .. } | Tapped::Lost(_) => unreachable!("it is not queued as such"),
         })
     }
 

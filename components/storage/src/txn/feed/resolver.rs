@@ -28,6 +28,7 @@ use super::sessions::{Item, Resolution, Session, Span};
 use crate::target::context_of;
 use crate::txn::key::Key;
 use crate::txn::lock_table;
+use crate::txn::reader::Reader;
 use crate::txn::record::Lock;
 use crate::{Storage, StorageError};
 
@@ -330,8 +331,7 @@ fn resolve(
             locks.seek(range.start());
         }
         let mut resolved = *limit;
-        while locks.valid()? && range.is_above(locks.key()) {
-            let mut lock = Lock::decode(locks.key(), locks.value())?;
+        let mut hold_back = |stored: &[u8], mut lock: Lock| {
             if lock.changes_data() && !bug!(ResolvePastLocks) {
                 resolved = resolved.min(lock.start_ts);
                 if lock.start_ts.physical() + OLD_LOCK_MS <= ts.physical()
@@ -339,11 +339,18 @@ fn resolve(
                     && old_bytes < MAX_OLD_LOCK_BYTES / sharers
                 {
                     lock.secondaries.clear();
-                    old_bytes += locks.key().len() + lock.primary.len();
-                    resolution.old_locks.push(lock.info(&Key::of_stored(locks.key())?.plain));
+                    old_bytes += stored.len() + lock.primary.len();
+                    resolution.old_locks.push(lock.info(&Key::of_stored(stored)?.plain));
                 }
             }
+            Ok::<(), StorageError>(())
+        };
+        while locks.valid()? && range.is_above(locks.key()) {
+            hold_back(locks.key(), Lock::decode(locks.key(), locks.value())?)?;
             locks.next();
+        }
+        for found in Reader::new(view).range_locks(range, usize::MAX, Lock::changes_data)? {
+            hold_back(&found.key.stored, found.lock)?;
         }
         resolution.spans.push((*id, resolved));
     }

@@ -23,6 +23,8 @@ use tonic::Status;
 use super::catch_up::Cursor;
 use super::index::IntervalTree;
 use super::resolver::Replica;
+use crate::txn::ranges::Stack;
+use crate::txn::reader::Version;
 
 const MAX_SESSIONS: usize = 4096;
 
@@ -69,6 +71,8 @@ pub(super) struct Resolution {
 /// An item in a session's queue. The numbers are span ids.
 pub(super) enum Item {
     Change(u64, Arc<SharedChange>),
+    /// A range tombstone, and the part of the span whose rows have not been reported as deleted yet.
+    Deletion(u64, Box<(KeyRange, Version)>),
     Resolved(Box<Resolution>),
     /// The scan of a raw span has finished. The changes of the keys that it omitted precede this
     /// item.
@@ -79,7 +83,14 @@ pub(super) enum Item {
 impl Item {
     /// The item's memory that is not shared with other queues.
     fn own_bytes(&self) -> usize {
-        let Item::Resolved(resolution) = self else { return 2 * size_of::<Item>() };
+        let resolution = match self {
+            Item::Resolved(resolution) => resolution,
+            Item::Deletion(_, deletion) => {
+                let bounds = deletion.0.start().len() + deletion.0.end().map_or(0, Bytes::len);
+                return 2 * size_of::<Item>() + size_of_val(&**deletion) + bounds;
+            }
+            _ => return 2 * size_of::<Item>(),
+        };
         let lock_bytes = |lock: &LockInfo| size_of::<LockInfo>() + lock.encoded_len();
         size_of::<Resolution>()
             + size_of_val(&resolution.spans[..])
@@ -358,6 +369,21 @@ impl Sessions {
                     for session in self.all.values_mut().filter(|it| it.name.keys == keys) {
                         for span in session.spans_in(range).into_iter().rev() {
                             session.push(Item::Change(span, shared.clone()));
+                        }
+                    }
+                    continue;
+                }
+                Tapped::Tombstone { range, payload } => {
+                    let stack = Stack::decode(range.start(), payload).ok();
+                    let tombstone = stack.and_then(|stack| stack.up_to(Timestamp::MAX));
+                    let sessions = self.all.values_mut();
+                    for session in sessions.filter(|it| it.name.keys == Keys::Transactional) {
+                        for id in session.spans_in(range).into_iter().rev() {
+                            match session.spans[&id].range.intersection(range).zip(tombstone) {
+                                Some(deletion) => session.push(Item::Deletion(id, deletion.into())),
+                                // The next catch-up scan reports the corruption.
+                                None => session.end(id),
+                            }
                         }
                     }
                     continue;

@@ -3,7 +3,8 @@
 //! It begins like any read at the later timestamp: `max_ts` is raised, and memory locks are
 //! awaited. So a version at or below that timestamp can appear after the view only through a lock
 //! that the view shows. A chunk ends before the first such lock, which the client resolves.
-//! Rollbacks and versions without data are left out.
+//! Rollbacks and versions without data are left out. A range deletion appears as a delete of each row
+//! that it removed.
 
 use bytes::Bytes;
 use esker_engine::{Cf, KvIter, KvSnapshot};
@@ -21,6 +22,7 @@ use crate::bulk::Chunk;
 use crate::target::check_key;
 use crate::txn::key::{self, Key};
 use crate::txn::lock_table::Span;
+use crate::txn::ranges::Tombstones;
 use crate::txn::reader::Reader;
 use crate::txn::record::{Lock, Write, WriteKind};
 use crate::{Storage, StorageError};
@@ -147,7 +149,7 @@ impl Export {
     fn read_versions(&self, chunk: &mut Chunk) -> Result<Option<Position>, StorageError> {
         let ((start, end), until) = (bounds(&self.range), self.reading.ts);
         let mut records = self.data.iter_uncached(Cf::Write, start, end);
-        let mut long_values = None;
+        let (mut long_values, mut tombstones) = (None, Tombstones::new(Reader::new(&self.data)));
         // The current key in both forms, and the newest of its versions that remains to be read.
         let (mut stored, mut plain) = (start.to_vec(), Key::of_stored(start)?.plain.to_vec());
         let (mut wanted, mut steps) = (self.resume.map_or(until, |from| from.min(until)), 0);
@@ -164,10 +166,20 @@ impl Export {
                 here.clone_into(&mut stored);
                 (wanted, steps) = (until, 0);
             } else if ts <= wanted && chunk.is_full() {
-                return Ok(Some(Position { key: plain.into(), from: Some(ts) }));
+                return Ok(Some(Position { key: plain.into(), from: Some(wanted) }));
             }
             chunk.pass_record();
-            if self.after.is_some_and(|after| ts <= after) {
+            if let Some(dead) = tombstones.dead_span(&stored, self.after.unwrap_or(until))? {
+                let Some(end) = dead.end() else { break };
+                records.seek(end);
+                continue;
+            }
+            let stack = tombstones.of(&stored)?;
+            let deleted =
+                stack.first_above(ts).map(|it| it.ts).filter(|deleted| *deleted <= wanted);
+            // An old record matters only if a tombstone that is exported may have deleted it.
+            let is_old = |ts: Timestamp| self.after.is_some_and(|after| ts <= after);
+            if is_old(ts) && deleted.is_none_or(is_old) {
                 wanted = Timestamp::ZERO;
             }
             if ts > wanted {
@@ -180,22 +192,37 @@ impl Export {
                 continue;
             }
             let (write, short) = Write::decode(&stored, records.value())?;
-            match write.kind {
-                WriteKind::Put => {
-                    let value = match short {
-                        Some(value) => value,
-                        None => self.long_value(&mut long_values, &stored, write.start_ts)?,
-                    };
-                    chunk.push(&plain, value).commit_ts = ts.0;
+            let mut push_delete = |ts: Timestamp| {
+                let entry = chunk.push(&plain, &[]);
+                (entry.commit_ts, entry.is_deleted) = (ts.0, true);
+            };
+            let has_value = match (write.kind, self.after) {
+                (WriteKind::Put, None) => deleted.is_none() && !write.has_expired(until),
+                (WriteKind::Put, Some(_)) => {
+                    deleted.filter(|ts| !write.has_expired(*ts)).into_iter().for_each(push_delete);
+                    !is_old(ts)
                 }
-                WriteKind::Delete if self.after.is_some() => {
-                    let entry = chunk.push(&plain, &[]);
-                    (entry.commit_ts, entry.is_deleted) = (ts.0, true);
+                (WriteKind::Delete, Some(_)) if !is_old(ts) => {
+                    push_delete(ts);
+                    false
                 }
-                _ => {}
+                _ => false,
+            };
+            if has_value {
+                let value = match short {
+                    Some(value) => value,
+                    None => self.long_value(&mut long_values, &stored, write.start_ts)?,
+                };
+                let entry = chunk.push(&plain, value);
+                entry.commit_ts = ts.0;
+                entry.expires_at_ms = write.expires_at.map_or(0, Timestamp::physical);
             }
-            if write.changes_data() && self.after.is_none() {
-                wanted = Timestamp::ZERO;
+            if write.changes_data() {
+                wanted = if self.after.is_some() && !is_old(ts) {
+                    ts.previous()
+                } else {
+                    Timestamp::ZERO
+                };
             }
             records.next();
         }
@@ -242,6 +269,23 @@ impl Export {
             let stored = memcomparable::encode(&next.key);
             if next.from.is_some() { key::at(&stored, Timestamp::ZERO) } else { stored.to_vec() }
         });
+        let is_passed = |lock: &LockInfo| {
+            let is_own =
+                |txn: &TxnId| txn.start_ts == lock.lock_version && txn.primary == lock.primary_lock;
+            self.passed.iter().any(is_own)
+        };
+        let upper = reached.as_deref().or(end).map(Bytes::copy_from_slice);
+        if let Ok(read) = KeyRange::new(self.range.start().clone(), upper) {
+            for found in
+                Reader::new(&self.data).range_locks(&read, usize::MAX, Lock::changes_data)?
+            {
+                if blocking.len() < MAX_REPORTED_LOCKS / 2
+                    && self.reading.check_range_lock(&found.key.plain, &found.lock).is_err()
+                {
+                    blocking.extend(Some(found.info()).filter(|lock| !is_passed(lock)));
+                }
+            }
+        }
         let mut locks = self.data.iter(Cf::Lock, start, reached.as_deref().or(end));
         locks.seek_to_first();
         while blocking.len() < MAX_REPORTED_LOCKS && locks.valid()? {
@@ -251,15 +295,13 @@ impl Export {
                 // Omit the secondaries: there may be many, and a resolver gets them from the
                 // primary.
                 let lock = Lock { secondaries: Vec::new(), ..lock }.info(&key.plain);
-                let is_own = |txn: &TxnId| {
-                    txn.start_ts == lock.lock_version && txn.primary == lock.primary_lock
-                };
-                if !self.passed.iter().any(is_own) {
+                if !is_passed(&lock) {
                     blocking.push(lock);
                 }
             }
             locks.next();
         }
+        blocking.sort_by(|one, other| one.key.cmp(&other.key));
         Ok(blocking)
     }
 }

@@ -23,18 +23,20 @@ use crate::txn::key::{self, Key};
 use crate::txn::key_mode;
 use crate::txn::lock_table::Span;
 use crate::txn::reader::Reader;
-use crate::txn::record::{Lock, LockKind, WriteKind};
+use crate::txn::record::{Lock, LockKind};
 use crate::{Storage, StorageError};
 
-/// Calls `visit` with a key's value and its commit timestamp.
+/// Calls `visit` with a key's value, its commit timestamp, and the timestamp at which it expires.
 fn find<T>(
-    view: &RegionSnapshot,
+    (view, reader): (&RegionSnapshot, Reader<'_>),
     reading: &ReadContext,
     key: &Key,
-    visit: impl FnOnce(&[u8], Timestamp) -> T,
+    visit: impl FnOnce(&[u8], Timestamp, Option<Timestamp>) -> T,
 ) -> Result<Option<T>, StorageError> {
     key.check_in(view.descriptor())?;
-    let reader = Reader::new(view.uncounted());
+    if let Some(lock) = reader.range_lock(&key.stored)? {
+        reading.check_range_lock(&key.plain, &lock)?;
+    }
     // Only this lookup counts towards the region's load, as reported to placement.
     let lock =
         view.get_with(esker_engine::Cf::Lock, &key.stored, |lock| Lock::decode(&key.stored, lock))?;
@@ -44,7 +46,7 @@ fn find<T>(
             LockCheck::Blocks(error) => return Err(StorageError::Key(error)),
             LockCheck::Committed if lock.kind == LockKind::Delete => return Ok(None),
             LockCheck::Committed => {
-                let visit = |value: &[u8]| Some(visit(value, Timestamp::ZERO));
+                let visit = |value: &[u8]| Some(visit(value, Timestamp::ZERO, None));
                 return reader.with_value(
                     &key.stored,
                     lock.start_ts,
@@ -59,11 +61,10 @@ fn find<T>(
     if let Some(error) = reading.check_newer_version(&key.plain, newest) {
         return Err(error.into());
     }
-    let put =
-        if newest.write.kind == WriteKind::Put { Some(newest) } else { versions.next_put()? };
-    let Some(put) = put else { return Ok(None) };
+    let change = if newest.write.changes_data() { Some(newest) } else { versions.next_change()? };
+    let Some(put) = change.filter(|it| it.write.has_value_at(reading.now)) else { return Ok(None) };
     reader.with_value(&key.stored, put.write.start_ts, versions.short_value()?, |value| {
-        Some(visit(value, put.ts))
+        Some(visit(value, put.ts, put.write.expires_at))
     })
 }
 
@@ -78,7 +79,9 @@ pub(crate) async fn get(
     let reading = storage.begin_read(&mut target, asked, Span::Keys(&keys)).await?;
     let (view, holder) = storage.unconfirmed_view(target).await?;
     let confirmation = storage.begin_confirmation(&target, holder);
-    let found = find(&view, &reading, &keys[0], |value, ts| {
+    let mut expiry = None;
+    let found = find((&view, Reader::of(&view)), &reading, &keys[0], |value, ts, expires_at| {
+        expiry = expires_at;
         (Bytes::copy_from_slice(value), reading.reported_commit_ts(ts))
     });
     let found = found.and_then(|found| {
@@ -90,6 +93,12 @@ pub(crate) async fn get(
     drop(view);
     confirmation.wait(storage.store()).await?;
     let (mut found, mut permit) = (found?, ResponsePermit::default());
+    // A read of the newest version has no timestamp, and the store's latest one may be old.
+    if let Some(expires_at) = expiry.filter(|_| reading.ts == Timestamp::MAX)
+        && Box::pin(storage.fresh_timestamp(target.region)).await? >= expires_at
+    {
+        found = None;
+    }
     if let Some(size) =
         found.as_ref().map(|(value, _)| value.len()).filter(|size| *size > SMALL_VALUE_BYTES)
     {
@@ -160,13 +169,13 @@ impl Read for Gets {
 
     fn run_slice(&mut self, slice: &mut TimeSlice) -> Result<Option<Vec<KvPair>>, StorageError> {
         let Gets { view, reading, keys, next, found, max_bytes } = self;
-        let mut bytes = 0;
+        let (reader, mut bytes) = (Reader::of(view), 0);
         while let Some(key) = keys.get(*next)?.filter(|_| found.bytes() < *max_bytes) {
             if slice.charge(bytes) {
                 return Ok(None);
             }
             *next += 1;
-            let added = find(view, reading, &key, |value, commit_ts| {
+            let added = find((view, reader), reading, &key, |value, commit_ts, _| {
                 bytes = value.len();
                 slice.add_pair(key.plain.len(), value.len())?;
                 found.push(&key.plain, value).commit_ts = reading.reported_commit_ts(commit_ts);

@@ -31,7 +31,8 @@ impl Read for KeyInfoRead {
         let KeyInfoRead(view, key) = self;
         key.check_in(view.descriptor())?;
         let reader = Reader::new(view.uncounted());
-        let mut info = MvccInfo { lock: reader.lock(key)?.map(shown), ..MvccInfo::default() };
+        let lock = reader.lock(key)?.or(reader.range_lock(&key.stored)?);
+        let mut info = MvccInfo { lock: lock.map(shown), ..MvccInfo::default() };
         let mut versions = reader.versions(key, Timestamp::MAX);
         while let Some(Version { ts, write }) =
             versions.here()?.filter(|_| info.writes.len() < MAX_RECORDS_SHOWN)
@@ -43,6 +44,8 @@ impl Read for KeyInfoRead {
                 start_ts: write.start_ts.0,
                 commit_ts: ts.0,
                 short_value,
+                expires_at: write.expires_at.map_or(0, |ts| ts.0),
+                is_range_deletion: versions.tombstone()?.is_some(),
                 has_overlapped_rollback: write.has_overlapped_rollback,
                 last_change_ts: if let WriteKind::Lock { last_change } = write.kind {
                     last_change.0

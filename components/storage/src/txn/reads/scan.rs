@@ -3,6 +3,9 @@
 //! A locked key becomes a pair with an error, and the scan continues. A scan first reads a chunk of
 //! versions, and then only the locks within that chunk. Locks are written and deleted constantly,
 //! so a search for the next lock after the last pair could have to skip very many deleted ones.
+//!
+//! A range lock fails the whole scan instead, because a client that resolves a locked pair reads only
+//! that key again.
 
 pub(crate) mod rows;
 
@@ -25,6 +28,7 @@ use crate::reads::{Read, TimeSlice};
 use crate::target::Target;
 use crate::txn::key::{self, Key};
 use crate::txn::lock_table::Span;
+use crate::txn::ranges::Tombstones;
 use crate::txn::reader::{Reader, Version};
 use crate::txn::record::{Lock, LockKind, Write, WriteKind};
 use crate::{Storage, StorageError};
@@ -64,6 +68,7 @@ struct Scan {
     seen: usize,
     /// The pairs of the current chunk.
     chunk: Pairs,
+    tombstones: Tombstones,
     /// The current key in stored form. `plain` has it in the client's form.
     stored: Vec<u8>,
     plain: Vec<u8>,
@@ -147,6 +152,9 @@ impl Scan {
         range: &KeyRange,
     ) -> Result<(Vec<KvPair>, bool), StorageError> {
         let (chunk, mut is_over) = self.read_versions(slice, range)?;
+        for found in Reader::of(&self.view).range_locks(&chunk, usize::MAX, Lock::changes_data)? {
+            self.options.reading.check_range_lock(&found.key.plain, &found.lock)?;
+        }
         let pairs = self.chunk.take();
         let (pairs, stopped_at) = self.with_locks(slice, &chunk, pairs)?;
         if let Some(key) = stopped_at {
@@ -178,7 +186,10 @@ impl Scan {
         while records.valid()? {
             self.stored.clear();
             self.stored.extend_from_slice(key::parts(records.key())?.0);
-            let bytes = if is_reverse {
+            let dead = self.tombstones.dead_span(&self.stored, self.options.reading.ts)?;
+            let bytes = if dead.is_some() {
+                0
+            } else if is_reverse {
                 self.read_backward(slice, &mut records)?
             } else {
                 self.read_forward(slice, &mut records)?
@@ -190,8 +201,14 @@ impl Scan {
                 (read, self.remaining) = split_after(range, &self.stored, is_reverse);
                 return Ok((read.ok_or_else(|| key::no_key(&self.stored))?, is_over));
             }
-            if !is_reverse {
-                self.pass_key(&mut records)?;
+            match dead {
+                Some(dead) if is_reverse => records.seek_for_prev(dead.start()),
+                Some(dead) => {
+                    let Some(end) = dead.end() else { break };
+                    records.seek(end);
+                }
+                None if is_reverse => {}
+                None => self.pass_key(&mut records)?,
             }
         }
         Ok((range.clone(), false))
@@ -290,9 +307,11 @@ impl Scan {
         short: Option<&[u8]>,
     ) -> Result<bool, StorageError> {
         let ScanOptions { reading, key_only, .. } = &*self.options;
+        let deleted = self.tombstones.of(&self.stored)?.up_to(reading.first_seen());
+        let version = deleted.filter(|deleted| deleted.ts > version.ts).unwrap_or(version);
         let is_newer = version.ts > reading.ts;
-        if version.write.is_rollback() || !is_newer && version.write.kind != WriteKind::Put {
-            return Ok(version.write.kind == WriteKind::Delete);
+        if version.write.is_rollback() || !is_newer && !version.write.has_value_at(reading.now) {
+            return Ok(version.write.changes_data());
         }
         if !memcomparable::decode_into(&self.stored, &mut self.plain) {
             return Err(key::no_key(&self.stored));
@@ -466,6 +485,7 @@ async fn prepare(
     };
     let begin = move |view: RegionSnapshot| Scan {
         remaining: None,
+        tombstones: Tombstones::new(Reader::of(&view)),
         parts: inside(view.descriptor()).into_iter(),
         view,
         options: options.clone(),

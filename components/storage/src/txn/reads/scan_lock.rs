@@ -1,5 +1,5 @@
 //! `KvScanLock`: the locks, of every kind, of transactions that started at or before a timestamp,
-//! in key order.
+//! in key order. A range lock is listed under its first key.
 //!
 //! Garbage collection resolves these locks first, so no lock that the scan misses may commit at or
 //! before that timestamp. The scan is therefore a read at the timestamp, on the leader.
@@ -19,6 +19,7 @@ use crate::target::Target;
 use crate::txn::key::{self, Key};
 use crate::txn::key_error::lock_bytes;
 use crate::txn::lock_table::Span;
+use crate::txn::reader::Reader;
 use crate::txn::record::Lock;
 use crate::{Storage, StorageError};
 
@@ -30,6 +31,8 @@ struct Locks<F> {
     /// The later parts of the range, between the keys of other owners.
     parts: std::vec::IntoIter<KeyRange>,
     limit: usize,
+    /// The parts in which range locks are listed too.
+    range_parts: Vec<KeyRange>,
     wanted: F,
     found: Vec<(Key, LockInfo)>,
 }
@@ -62,6 +65,18 @@ impl<F: Fn(&Lock) -> bool + Send + 'static> Read for Locks<F> {
                 locks.next();
             }
         }
+        for part in &self.range_parts {
+            for found in Reader::of(&self.view).range_locks(part, self.limit, &self.wanted)? {
+                let info = found.info();
+                slice.add_pair(2 * found.key.stored.len(), lock_bytes(&info))?;
+                let at = self.found.partition_point(|(key, _)| *key <= found.key);
+                self.found.insert(at, (found.key, info));
+            }
+        }
+        // If the limit parts a key's lock from a range lock under the same key, the next page shows the
+        // range lock under its next key. If it has no other, it ends together with the key's lock, or
+        // changes no data.
+        self.found.truncate(self.limit);
         Ok(Some(std::mem::take(&mut self.found)))
     }
 }
@@ -80,8 +95,9 @@ impl Storage {
         self.persist_volatile_locks(target).await?;
         let begin = |view: RegionSnapshot, _| {
             let inside = range.intersection(&view.descriptor().range);
-            let parts = self.own_txn_parts(inside.as_ref()).into_iter();
-            Locks { view, remaining: None, parts, limit, wanted: wanted.clone(), found: Vec::new() }
+            let range_parts = self.own_txn_parts(inside.as_ref());
+            let (parts, wanted) = (range_parts.clone().into_iter(), wanted.clone());
+            Locks { view, remaining: None, parts, limit, range_parts, wanted, found: Vec::new() }
         };
         let context = RequestContext { replica_read: false, ..target.context };
         self.read(Target { context, ..target }, connection, begin).await

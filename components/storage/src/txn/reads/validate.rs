@@ -4,6 +4,7 @@
 //! | a key that was read, or a key in a range that was read, has | response |
 //! |---|---|
 //! | a put or a delete after `read_ts`, up to the commit timestamp | `conflict` |
+//! | a range deletion in that time, or a value that expires in it | `conflict` |
 //! | another transaction's lock that may commit such a change | `locked`, unless there is a conflict too |
 //! | a pessimistic lock, a lock or version without data, or a rollback | success |
 //! | this transaction's lock | as without it |
@@ -33,6 +34,7 @@ use crate::target::Target;
 use crate::txn::key::{self, Key};
 use crate::txn::key_error::{Loser, lock_bytes};
 use crate::txn::lock_table::Span;
+use crate::txn::ranges::Tombstones;
 use crate::txn::reader::{Reader, Version};
 use crate::txn::record::{Lock, Write, WriteKind};
 use crate::txn::ts_cache::ReadMark;
@@ -202,7 +204,11 @@ impl Read for Validation {
 impl Validation {
     fn check_key(&mut self, slice: &mut TimeSlice, key: &Key) -> Result<(), StorageError> {
         key.check_in(self.view.descriptor())?;
-        let reader = Reader::new(self.view.uncounted());
+        let view = self.view.clone();
+        let reader = Reader::of(&view);
+        if let Some(lock) = reader.range_lock(&key.stored)? {
+            self.check_lock(slice, key, &lock)?;
+        }
         if let Some(version) = reader.versions(key, self.reading.ts).next_change()? {
             self.check_version(&key.stored, version)?;
         }
@@ -211,7 +217,9 @@ impl Validation {
 
     /// Checks a key's newest put or delete up to the commit timestamp.
     fn check_version(&self, stored: &[u8], version: Version) -> Result<(), StorageError> {
-        if version.ts <= self.reads.read_ts {
+        let (read_ts, write) = (self.reads.read_ts, version.write);
+        let expires = write.has_expired(self.reading.ts) && !write.has_expired(read_ts);
+        if version.ts <= read_ts && !expires {
             return Ok(());
         }
         let loser = Loser { start_ts: self.reads.start_ts, primary: &Bytes::new() };
@@ -252,12 +260,26 @@ impl Validation {
         range: &KeyRange,
     ) -> Result<(), StorageError> {
         check_range_in(self.view.descriptor(), range)?;
+        let (reader, read_ts) = (Reader::of(&self.view), self.reads.read_ts);
+        if self.resume_at.is_none()
+            && let Some((key, tombstone)) =
+                reader.first_deletion(range, (read_ts, self.reading.ts))?
+        {
+            self.check_version(&key.stored, tombstone)?;
+        }
+        let mut tombstones = Tombstones::new(reader);
         let Some(mut records) = self.resume(Cf::Write, range, slice) else { return Ok(()) };
         while records.valid()? {
             let (stored, ts) = key::parts(records.key())?;
+            if let Some(dead) = tombstones.dead_span(stored, read_ts)? {
+                let Some(end) = dead.end() else { break };
+                records.seek(end);
+                continue;
+            }
             let write = Write::decode(stored, records.value())?.0;
             let next_ts = match write.kind {
                 _ if ts > self.reading.ts => self.reading.ts,
+                _ if tombstones.hides(stored, ts, read_ts)? => Timestamp::ZERO,
                 WriteKind::Put | WriteKind::Delete => {
                     self.check_version(stored, Version { ts, write })?;
                     Timestamp::ZERO
@@ -277,6 +299,12 @@ impl Validation {
     }
 
     fn check_locks(&mut self, slice: &mut TimeSlice, range: &KeyRange) -> Result<(), StorageError> {
+        if self.resume_at.is_none() {
+            let reader = Reader::of(&self.view);
+            for found in reader.range_locks(range, usize::MAX, Lock::changes_data)? {
+                self.check_lock(slice, &found.key, &found.lock)?;
+            }
+        }
         let Some(mut locks) = self.resume(Cf::Lock, range, slice) else { return Ok(()) };
         while self.locks.len() < MAX_REPORTED_LOCKS && locks.valid()? {
             let lock = Lock::decode(locks.key(), locks.value())?;

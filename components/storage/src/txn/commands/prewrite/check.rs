@@ -1,6 +1,6 @@
 //! The check of one key of a prewrite: its lock, its conflicts and its constraints.
 
-use esker_model::Timestamp;
+use esker_model::{Timestamp, anchor};
 use esker_rpc::proto::kvrpcpb::write_conflict::Reason;
 use esker_rpc::proto::kvrpcpb::{Assertion, AssertionFailed, AssertionLevel, KeyError};
 
@@ -10,7 +10,7 @@ use crate::txn::key::Key;
 use crate::txn::key_error::{Loser, aborted, already_exists, locked, rolled_back, too_old};
 use crate::txn::key_mode;
 use crate::txn::reader::Versions;
-use crate::txn::record::{Lock, LockKind, WriteKind};
+use crate::txn::record::{Lock, LockKind};
 use crate::txn::scheduler::CommandContext;
 use crate::txn::straddling::check_fence;
 
@@ -23,7 +23,7 @@ impl Prewrite {
     ) -> Result<Found, StorageError> {
         let start_ts = self.lock.start_ts;
         let is_pessimistic = self.lock.for_update_ts != Timestamp::ZERO;
-        let own = match cx.reader.lock(key)? {
+        let own = match cx.reader.lock_for_writer(key, start_ts)? {
             Some(lock) if lock.start_ts == start_ts && !lock.is_pessimistic() => {
                 return Ok(Found::Prewritten(lock));
             }
@@ -74,14 +74,17 @@ impl Prewrite {
         if !may_conflict && !change.must_be_new && !is_asserted {
             return Ok(Found::Ready(own));
         }
-        let mut versions = cx.reader.versions(key, Timestamp::MAX);
+        // An anchor has no value that a deletion of its range could change.
+        let is_anchor = change.kind == Some(LockKind::Lock) && anchor::is_of(&key.plain, start_ts);
+        let reader = if is_anchor { cx.reader.without_fragments() } else { cx.reader };
+        let mut versions = reader.versions(key, Timestamp::MAX);
         if may_conflict {
             self.check_conflicts(cx, key, change.check, &mut versions)?;
         }
         if change.must_be_new {
             // This check is a read, which a later commit at an earlier timestamp would invalidate.
             cx.shared.lock_table.raise_key(start_ts, key);
-            if versions.next_put()?.is_some() {
+            if versions.next_put(start_ts.max(self.lock.for_update_ts))?.is_some() {
                 return Err(already_exists(key).into());
             }
         }
@@ -129,8 +132,8 @@ impl Prewrite {
         versions: &mut Versions<'_>,
     ) -> Result<(), StorageError> {
         let last = versions.next_change()?;
-        if last.is_some_and(|last| last.write.kind == WriteKind::Put)
-            == (assertion == Assertion::Exist)
+        let now = self.lock.start_ts.max(self.lock.for_update_ts);
+        if last.is_some_and(|last| last.write.has_value_at(now)) == (assertion == Assertion::Exist)
         {
             return Ok(());
         }

@@ -47,7 +47,8 @@ impl Prewrite {
         let exact = self.exact_commit_ts;
         let lock =
             Lock { min_commit_ts: least.max(exact.unwrap_or_default()), ..self.lock.clone() };
-        let published = cx.shared.lock_table.publish_with(keys, Vec::new(), lock, exact.is_some());
+        let published =
+            cx.shared.lock_table.publish_with(keys, self.deleted.clone(), lock, exact.is_some());
         let commit_ts = published.min_commit_ts().max(stored);
         if exact == Some(commit_ts) {
             metrics::counter!("esker_txn_exact_commits_total", "outcome" => "granted").increment(1);

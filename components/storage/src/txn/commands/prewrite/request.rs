@@ -44,7 +44,11 @@ impl Change {
             Some(LockKind::Put) => Bytes::copy_from_slice(&mutation.value),
             _ => Bytes::new(),
         };
-        Ok(Change { kind, value, must_be_new, assertion, check, locked_at: None })
+        let value_ttl_ms = Some(mutation.ttl_ms).filter(|ttl_ms| *ttl_ms != 0);
+        if value_ttl_ms.is_some() && kind != Some(LockKind::Put) {
+            return Err(refused("only the value of a put can expire"));
+        }
+        Ok(Change { kind, value, value_ttl_ms, must_be_new, assertion, check, locked_at: None })
     }
 }
 
@@ -114,6 +118,7 @@ impl Prewrite {
         let prewrite = Prewrite {
             changes,
             lock,
+            deleted: Vec::new(),
             secondaries: request
                 .secondaries
                 .iter()

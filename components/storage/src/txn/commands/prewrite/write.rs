@@ -31,7 +31,7 @@ impl Prewrite {
                 }
                 _ => continue,
             };
-            let mut lock = Lock { kind, ..self.lock.clone() };
+            let mut lock = Lock { kind, value_ttl_ms: change.value_ttl_ms, ..self.lock.clone() };
             if let Some(own) = &own {
                 lock.ttl_ms = lock.ttl_ms.max(own.ttl_ms);
                 lock.min_commit_ts = lock.min_commit_ts.max(own.min_commit_ts);

@@ -1,0 +1,64 @@
+//! A prewrite that deletes or locks ranges beside its keys. `ranges::prewrite` has the cases of a range.
+
+use esker_model::Timestamp;
+use esker_rpc::proto::kvrpcpb::PrewriteResponse;
+
+use super::Prewrite;
+use super::request::refused;
+use crate::target::Target;
+use crate::txn::key::Key;
+use crate::txn::ranges::RangeWrites;
+use crate::txn::scheduler::{CommandContext, Needs};
+use crate::{Storage, StorageError};
+
+pub(super) async fn prewrite(
+    storage: &Storage,
+    target: Target,
+    (keys, prewrite): (Vec<Key>, Prewrite),
+    mut ranges: RangeWrites,
+    needs: Needs,
+) -> Result<PrewriteResponse, StorageError> {
+    // The primary's lock could not list a range, and a repeated request is recognised by a key.
+    if prewrite.is_async {
+        return Err(refused("a transaction with ranges cannot commit asynchronously"));
+    }
+    if prewrite.tries_one_phase && prewrite.changes.iter().all(|change| change.kind.is_none()) {
+        return Err(refused("a one-phase commit with ranges must write or lock a key"));
+    }
+    let needs = Needs { bytes: needs.bytes + ranges.bytes(), ranges: true, time: true, ..needs };
+    let decide = move |cx: CommandContext<'_>| {
+        Ok((prewrite.decide_with_ranges(cx, &mut ranges)?, ranges.floor))
+    };
+    let (response, floor) = storage.execute(target, keys, needs, decide).await?;
+    // After this wait, the timestamp of a second phase is above every version that it deletes.
+    let commit_ts = Timestamp(response.one_pc_commit_ts).max(floor.next());
+    storage.commit_wait(target.region, commit_ts).await?;
+    Ok(response)
+}
+
+impl Prewrite {
+    fn decide_with_ranges(
+        mut self,
+        mut cx: CommandContext<'_>,
+        ranges: &mut RangeWrites,
+    ) -> Result<PrewriteResponse, StorageError> {
+        let lock = self.lock.clone();
+        if let Some(response) = self.as_committed(&cx, cx.keys)? {
+            return Ok(response);
+        }
+        let errors = ranges.check(&cx, lock.start_ts)?;
+        if !errors.is_empty() {
+            return Ok(PrewriteResponse { errors, ..Default::default() });
+        }
+        if self.tries_one_phase {
+            self.lock.min_commit_ts = lock.min_commit_ts.max(ranges.floor.next());
+            self.deleted = ranges.deleted();
+        }
+        let response = self.decide(CommandContext { changes: &mut *cx.changes, ..cx })?;
+        if response.errors.is_empty() {
+            let commit_ts = Some(Timestamp(response.one_pc_commit_ts)).filter(|ts| ts.0 != 0);
+            ranges.write(&mut cx, &lock, commit_ts)?;
+        }
+        Ok(response)
+    }
+}
