@@ -64,6 +64,8 @@ pub static CATALOG: &[Family] = &[
     // Transactions.
     counter("esker_txn_conflicts_total", "Conflicts between transactions."),
     counter("esker_txn_exact_commits_total", "Prewrites that asked for an exact commit timestamp."),
+    counter("esker_txn_counter_batches_total", "Batches of commands on keys with operands."),
+    counter("esker_txn_counter_commands_total", "Commands that ran in such batches."),
     counter("esker_txn_lock_waits_total", "Requests that waited for a lock."),
     counter("esker_txn_volatile_locks_total", "Pessimistic locks that were taken in memory only."),
     counter("esker_txn_deadlocks_total", "Deadlocks that were ended."),

@@ -248,4 +248,10 @@ bugs! {
     SkipTimestampCache,
     /// A one-phase commit that moves to a later timestamp ignores the validation there.
     MoveCommitWithoutValidation,
+    /// A repeated prewrite does not look for its own commit, and so applies its operands again.
+    RepeatOperand,
+    /// Committed operands become versions although undecided ones may still commit before them.
+    FoldPastUndecided,
+    /// A read misses committed operands that have not become versions yet.
+    ReadPastOperands,
 }

@@ -22,6 +22,7 @@
 //! | `ranges` | range locks, and the tombstones of deleted ranges |
 //! | `closed_ts` | the timestamp up to which a replica can be read without its leader |
 //! | `feed` | the change feed of watches, for raw keys too |
+//! | `operands` | `add`, `min` and `max`: shared locks, and their folding into versions |
 //! | `gc` | the removal of versions that can no longer be read |
 //! | `key_mode` | the check that no key is both raw and transactional |
 //! | `raw_writes` | raw writes in flight, which commands on the same key wait for |
@@ -43,6 +44,7 @@ mod latches;
 mod lock_table;
 mod lock_wait;
 pub(crate) mod old_locks;
+mod operands;
 mod oracle;
 mod ranges;
 pub(crate) mod raw_writes;
@@ -78,6 +80,7 @@ pub(crate) struct Transactions {
     recent_writes: recent_writes::RecentWrites,
     raw_writes: Arc<raw_writes::RawWrites>,
     waits: Arc<lock_wait::WaitQueues>,
+    counters: operands::Counters,
     floor: ranges::Floor,
     closed: closed_ts::ClosedTsTracker,
     feeds: Arc<feed::Feeds>,
@@ -99,6 +102,7 @@ impl Transactions {
             recent_writes: Default::default(),
             raw_writes: Default::default(),
             waits: Default::default(),
+            counters: Default::default(),
             floor: Default::default(),
             closed: Default::default(),
             is_used: Default::default(),

@@ -9,6 +9,7 @@ use esker_raftstore::Mutation;
 use super::Transactions;
 use super::key::Key;
 use super::lock_table::Published;
+use super::operands::Edit;
 use super::ranges::RangeChanges;
 use super::reader::{Reader, Version};
 use super::recent_writes::Recent;
@@ -30,13 +31,25 @@ pub(super) struct Changes {
     /// The stored keys whose locks change, each with the transaction that holds it afterwards.
     pub holders: Vec<(Bytes, Option<Timestamp>)>,
     /// The memory locks that readers wait for until the changes are applied.
-    pub published: Option<Published>,
+    pub published: Vec<Published>,
+    /// The changes to entries of shared locks, which the scheduler turns into mutations.
+    pub edits: Vec<(Key, Edit)>,
     /// Whether all changes are pessimistic locks on unlocked keys, which may stay in memory.
     pub may_stay_in_memory: bool,
 }
 
 impl Changes {
+    /// Writes one transaction's lock, which is an entry of the key's shared lock if it has operands.
     pub fn lock(&mut self, key: &Key, lock: Lock) {
+        if lock.operands.is_empty() {
+            self.put_lock(key, lock);
+        } else {
+            self.edits.push((key.clone(), Edit::Hold(lock)));
+        }
+    }
+
+    /// Replaces the key's whole lock record.
+    pub fn put_lock(&mut self, key: &Key, lock: Lock) {
         self.holders.push((key.stored.clone(), Some(lock.start_ts)));
         self.put(Cf::Lock, key.stored.clone(), lock.encode());
     }
@@ -55,7 +68,8 @@ impl Changes {
         self.mutations.push(Mutation::Delete { cf, key: key.at(ts).into() });
     }
 
-    /// Writes the version of a prewritten lock. The caller must remove the lock.
+    /// Writes the version of a prewritten lock, which the caller must remove. An entry of a shared lock
+    /// is only marked as committed, and must stay.
     pub fn commit(
         &mut self,
         (reader, recent): (Reader<'_>, Recent<'_>),
@@ -68,6 +82,11 @@ impl Changes {
             commit_ts > lock.start_ts && commit_ts >= lock.min_commit_ts,
             "{lock:?} cannot commit at {commit_ts:?}"
         );
+        if !lock.operands.is_empty() {
+            let entry = Lock { secondaries: Vec::new(), ..lock.clone() };
+            self.edits.push((key.clone(), Edit::Commit(entry, commit_ts)));
+            return Ok(());
+        }
         let kind = match lock.kind {
             LockKind::Put => WriteKind::Put,
             LockKind::Delete => WriteKind::Delete,
@@ -96,18 +115,24 @@ impl Changes {
         lock: &Lock,
         decides: bool,
     ) -> Result<(), StorageError> {
-        self.unlock(key);
+        let has_operands = !lock.operands.is_empty();
+        if has_operands {
+            self.edits.push((key.clone(), Edit::Remove(lock.start_ts)));
+        } else {
+            self.unlock(key);
+        }
         if lock.has_long_value() {
             self.remove(Cf::Value, key, lock.start_ts);
         }
         // Protect the rollback of a lock that decides whether its transaction commits, so that the
-        // lock can never be written again (tikv#5575).
+        // lock can never be written again (tikv#5575). Operands ignore the newer rollback that would
+        // replace theirs.
         let is_primary = lock.primary == key.plain;
         self.write_rollback(
             (reader, shared),
             key,
             lock.start_ts,
-            decides || is_primary || lock.is_async,
+            decides || is_primary || lock.is_async || has_operands,
         )
     }
 
@@ -131,9 +156,11 @@ impl Changes {
             Some((commit, _)) if commit.has_overlapped_rollback => {}
             // Another transaction committed at this timestamp. Rewriting its record cannot undo
             // garbage collection, which takes the key's latch too.
-            Some((commit, value)) => {
-                let both = Write { has_overlapped_rollback: true, ..commit };
-                self.put_write(key, start_ts, both, value.as_deref());
+            Some(_) => {
+                let record = key.at(start_ts);
+                let both =
+                    reader.0.get_with(Cf::Write, &record, Write::with_overlapped_rollback)?;
+                self.put_record(key, start_ts, both.expect("the view has just shown the record"));
             }
             _ => {
                 let mut older = reader.versions(key, start_ts);
@@ -168,7 +195,12 @@ impl Changes {
     }
 
     fn put_write(&mut self, key: &Key, ts: Timestamp, write: Write, value: Option<&[u8]>) {
-        self.put(Cf::Write, key.at(ts).into(), write.encode(value));
+        self.put_record(key, ts, write.encode(value));
+    }
+
+    /// Writes an encoded version or rollback.
+    pub fn put_record(&mut self, key: &Key, ts: Timestamp, record: Bytes) {
+        self.put(Cf::Write, key.at(ts).into(), record);
     }
 
     fn put(&mut self, cf: Cf, key: Bytes, value: Bytes) {
@@ -179,7 +211,7 @@ impl Changes {
 /// Tries to ensure that the key never gets another version at or below `ts`. Returns whether it
 /// succeeded.
 ///
-/// An older transaction's lock may still commit there. A later lock cannot, once placement has
+/// An older transaction's lock may still commit there, and so may a shared lock's entries. A later lock cannot, once placement has
 /// issued `ts`, because its commit timestamp is either fresh or above `max_ts`. The next leader
 /// raises its own `max_ts` to a fresh timestamp.
 fn seal_below(
@@ -188,8 +220,8 @@ fn seal_below(
     key: &Key,
     ts: Timestamp,
 ) -> Result<bool, StorageError> {
-    let is_sealed =
-        ts <= shared.clock.issued() && reader.lock(key)?.is_none_or(|lock| lock.start_ts >= ts);
+    let is_sealed = ts <= shared.clock.issued()
+        && reader.lock(key)?.is_none_or(|lock| lock.start_ts >= ts && lock.shared.is_none());
     if is_sealed {
         shared.lock_table.raise_key(ts, key);
     }

@@ -26,6 +26,7 @@ use esker_rpc::proto::kvrpcpb::LockInfo;
 use tokio::time::timeout;
 
 use super::key::Key;
+use super::operands::MAX_SHARED_LOCK_BYTES;
 use super::reader::Reader;
 use super::record::{Lock, MAX_SHORT_VALUE_BYTES};
 use super::scheduler::{CommandContext, MAX_NONBLOCKING_KEYS, Needs};
@@ -35,24 +36,48 @@ use crate::{Storage, StorageError};
 /// The number of locks that a request for a whole region finds and resolves in one step.
 const LOCKS_PER_STEP: usize = 200;
 
-/// Divides keys into parts whose commit or rollback fits into one log entry, whatever their locks
-/// contain. So every transaction that could be prewritten can also be finished.
-fn parts(mut keys: &[Key]) -> impl Iterator<Item = &[Key]> {
+/// An upper bound on what the commit or rollback of an ordinary lock adds to a log entry.
+fn ending_bytes(key: &Key) -> usize {
     /// A mutation's size apart from its key and a short value: framing, a timestamp and a record
     /// header.
     const MUTATION_BYTES: usize = 64;
     /// A rollback removes a lock, a long value and an older rollback, and writes a record.
     const MUTATIONS_PER_KEY: usize = 4;
+    MUTATIONS_PER_KEY * (key.stored.len() + MUTATION_BYTES) + MAX_SHORT_VALUE_BYTES
+}
+
+/// Divides keys into parts whose commit or rollback fits into one log entry, whatever their ordinary
+/// locks contain. So every transaction that could be prewritten can also be finished.
+fn parts(mut keys: &[Key]) -> impl Iterator<Item = &[Key]> {
     std::iter::from_fn(move || {
         let mut bytes = 0;
         let fits = |key: &&Key| {
-            bytes +=
-                MUTATIONS_PER_KEY * (key.stored.len() + MUTATION_BYTES) + MAX_SHORT_VALUE_BYTES;
+            bytes += ending_bytes(key);
             bytes <= MAX_COMMAND_BYTES
         };
         let part = keys.split_off(..keys.iter().take_while(fits).count())?;
         (!part.is_empty()).then_some(part)
     })
+}
+
+/// Runs `per_key` on the keys of a part, and returns for how many it did. It stops early if shared
+/// locks, which are larger than ordinary ones, might make the log entry too large.
+fn decide_part(
+    cx: &mut CommandContext<'_>,
+    per_key: &impl KeyAction,
+) -> Result<usize, StorageError> {
+    let (keys, mut bytes) = (cx.keys, 0);
+    for (done, key) in keys.iter().enumerate() {
+        let (edits, ordinary) = (cx.changes.edits.len(), ending_bytes(key));
+        // The lock's key is counted twice: for the lock itself, and for a rollback.
+        let shared = ordinary.max(MAX_SHARED_LOCK_BYTES + 2 * key.stored.len());
+        if edits > 0 && bytes + shared > MAX_COMMAND_BYTES {
+            return Ok(done);
+        }
+        per_key(cx, key)?;
+        bytes += if cx.changes.edits.len() > edits { shared } else { ordinary };
+    }
+    Ok(keys.len())
 }
 
 /// Moves the primary to the front of sorted keys, so that no other key is changed if the primary
@@ -115,15 +140,15 @@ impl Storage {
     pub(super) async fn execute_in_parts(
         &self,
         target: Target,
-        keys: &[Key],
+        mut keys: &[Key],
         per_key: &Arc<impl KeyAction>,
     ) -> Result<(), StorageError> {
-        for part in parts(keys) {
+        while let Some(part) = parts(keys).next() {
             let per_key = per_key.clone();
-            let executed = self.execute(target, part, Needs::default(), move |mut cx| {
-                cx.keys.iter().try_for_each(|key| per_key(&mut cx, key))
+            let done = self.execute(target, part, Needs::batched(), move |mut cx| {
+                decide_part(&mut cx, &*per_key)
             });
-            executed.await?;
+            keys = &keys[done.await?..];
         }
         Ok(())
     }

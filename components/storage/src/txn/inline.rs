@@ -64,6 +64,7 @@ fn detach(mut command: MutexGuard<'_, Option<Running>>) {
 }
 
 /// A future that polls a command, and completes when the command is finished or detached.
+#[derive(Default)]
 pub(super) struct Inline(Option<Arc<Command>>);
 
 impl Future for Inline {

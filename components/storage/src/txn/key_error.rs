@@ -75,6 +75,17 @@ pub(super) fn commit_ts_unavailable() -> KeyError {
     }
 }
 
+pub(super) fn not_an_integer(key: &Key) -> KeyError {
+    let why =
+        format!("the value of key {} is not a decimal 64-bit integer", display_key(&key.plain));
+    KeyError { not_an_integer: Some(NotAnInteger { key: key.plain.clone() }), ..abort(why) }
+}
+
+pub(super) fn overflow(key: &Key) -> KeyError {
+    let why = format!("the value of key {} would overflow 64 bits", display_key(&key.plain));
+    KeyError { overflow: Some(Overflow { key: key.plain.clone() }), ..abort(why) }
+}
+
 pub(super) fn txn_not_found(start_ts: Timestamp, primary: &Key) -> KeyError {
     let not_found = TxnNotFound { start_ts: start_ts.0, primary_key: primary.plain.clone() };
     KeyError { txn_not_found: Some(not_found), ..KeyError::default() }

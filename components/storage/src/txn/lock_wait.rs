@@ -4,6 +4,9 @@
 //! place until that request ends, and younger transactions queue behind it even while the key is
 //! free. The queues do not survive a leader change: the waiters are redirected to the next leader,
 //! where their ages give them the same order.
+//!
+//! A prewrite with operands waits as an *adder*. Adders do not exclude each other, so they queue only
+//! behind other kinds of waiters, and are all woken together.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -61,6 +64,7 @@ struct WaiterState {
     since_ms: u64,
     /// Whether this is its transaction's first lock, in which case nobody can be waiting for it.
     is_first: bool,
+    is_adder: bool,
     /// As in [`WaitForEntry`].
     tenant: u64,
     signal: Mutex<Signal>,
@@ -110,7 +114,14 @@ impl Queue {
         }
     }
 
+    fn wake_adders(&self) {
+        self.waiters.values().filter(|it| it.is_adder).for_each(|it| it.wake(Signal::Released));
+    }
+
     fn set_holder(&mut self, holder: Option<Timestamp>) {
+        if self.holder.is_some() && self.holder != holder {
+            self.wake_adders();
+        }
         match (std::mem::replace(&mut self.holder, holder), holder) {
             (Some(_), None) => self.wake_first(Signal::Released),
             // Wake the new holder's other requests: a retry may be waiting beside the request that
@@ -134,11 +145,33 @@ impl WaitQueues {
         since_ms: u64,
         tenant: u64,
     ) -> Arc<Waiter> {
+        self.new_waiter(start_ts, (is_first, false), since_ms, tenant)
+    }
+
+    /// Like [`waiter`](Self::waiter), for a prewrite with operands.
+    pub fn adder(
+        self: &Arc<Self>,
+        start_ts: Timestamp,
+        is_first: bool,
+        since_ms: u64,
+        tenant: u64,
+    ) -> Arc<Waiter> {
+        self.new_waiter(start_ts, (is_first, true), since_ms, tenant)
+    }
+
+    fn new_waiter(
+        self: &Arc<Self>,
+        start_ts: Timestamp,
+        (is_first, is_adder): (bool, bool),
+        since_ms: u64,
+        tenant: u64,
+    ) -> Arc<Waiter> {
         let (signal, wakeup) = Default::default();
         let state = Arc::new(WaiterState {
             since: Instant::now(),
             since_ms,
             is_first,
+            is_adder,
             tenant,
             signal,
             wakeup,
@@ -225,11 +258,13 @@ impl Waiter {
     pub fn is_behind_others(&self, key: &Key) -> bool {
         self.waits.count.load(SeqCst) > 0
             && self.waits.queues.lock().get(&key.stored).is_some_and(|queue| {
-                queue.waiters.first_key_value().is_some_and(|(first, _)| first.0 < self.age.0)
+                let mut older = queue.waiters.range(..(self.age.0, 0));
+                older.any(|(_, other)| !(other.is_adder && self.state.is_adder))
             })
     }
 
-    /// Joins the queue of a key whose lock `holder` has. The caller must hold the key's latch.
+    /// Joins the queue of a key whose lock `holder` has. The caller must hold the key's latch,
+    /// unless it is an adder, which may then miss a release.
     /// Returns `false` if [`MAX_WAITERS`] requests are already waiting.
     pub fn join(&self, key: &Key, holder: Option<Timestamp>) -> bool {
         assert_ne!(holder, Some(self.age.0), "a transaction does not wait for itself");
@@ -249,10 +284,15 @@ impl Waiter {
         let new = || Queue { plain: key.plain.clone(), holder, waiters: BTreeMap::new() };
         let queue = queues.entry(key.stored.clone()).or_insert_with(new);
         queue.waiters.insert(self.age, self.state.clone());
-        queue.set_holder(holder);
-        // The older waiters have left in the meantime.
-        if holder.is_none() && queue.waiters.keys().next() == Some(&self.age) {
-            self.state.wake(Signal::Released);
+        if !self.state.is_adder {
+            queue.set_holder(holder);
+            // The older waiters have left in the meantime.
+            if holder.is_none() && queue.waiters.keys().next() == Some(&self.age) {
+                self.state.wake(Signal::Released);
+            }
+        } else if queue.waiters.values().all(|waiter| waiter.is_adder) {
+            // What an adder has seen may be outdated, so other waiters must not depend on it.
+            queue.holder = holder.or(queue.holder);
         }
         if !self.state.is_first {
             self.waits.joined.notify_one();
@@ -271,7 +311,8 @@ impl Waiter {
             queues.remove(key);
         } else if was_first && queue.holder.is_none() {
             let was_released = matches!(*self.state.signal.lock(), Signal::Released);
-            let pause = if was_released { WAKE_UP_DELAY } else { Duration::ZERO };
+            let pause =
+                if was_released && !self.state.is_adder { WAKE_UP_DELAY } else { Duration::ZERO };
             queue.wake_first(Signal::Passed(Instant::now() + pause));
         }
         self.waits.check_invariants(queues);

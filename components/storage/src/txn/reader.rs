@@ -1,6 +1,8 @@
 //! The MVCC reader: the lock, versions and values of one key, as a view has them. A range tombstone
 //! appears among the versions of each key that it covers, as a delete.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use esker_common::text::display_key;
 use esker_engine::{Cf, KvIter, KvSnapshot};
@@ -10,6 +12,7 @@ use esker_raftstore::fragment::{Fragment, Fragments};
 use esker_raftstore::state::bounds;
 
 use super::key::{self, Key};
+use super::operands::{EditedLocks, SharedLock};
 use super::ranges::Stack;
 use super::record::{Lock, Write, WriteKind};
 use super::volatile_locks::RegionLocks;
@@ -21,6 +24,7 @@ pub(super) struct Reader<'a>(
     pub &'a KvSnapshot,
     Option<&'a RegionLocks>,
     Option<FragmentsFrom<'a>>,
+    Option<&'a EditedLocks>,
 );
 
 /// The lowest key at which the reader's fragments may begin.
@@ -62,7 +66,7 @@ pub(super) struct Versions<'a> {
 impl<'a> Reader<'a> {
     pub fn new(view: &'a KvSnapshot) -> Self {
         let has_fragments = Cf::FRAGMENTS.into_iter().any(|cf| view.has_family(cf));
-        Reader(view, None, has_fragments.then_some(&[]))
+        Reader(view, None, has_fragments.then_some(&[]), None)
     }
 
     /// A reader for one region. If the region has no fragments, its keys are not looked up in them.
@@ -73,12 +77,12 @@ impl<'a> Reader<'a> {
             fragments.seek_to_first();
             fragments.valid().unwrap_or(true)
         });
-        Reader(data, None, has_fragments.then_some(start))
+        Reader(data, None, has_fragments.then_some(start), None)
     }
 
     /// A reader that sees neither range locks nor range tombstones.
     pub fn without_fragments(self) -> Self {
-        Reader(self.0, self.1, None)
+        Reader(self.0, self.1, None, self.3)
     }
 
     pub fn may_have_fragments(self) -> bool {
@@ -109,7 +113,12 @@ impl<'a> Reader<'a> {
 
     /// Makes the reader also see in-memory pessimistic locks. Only commands need them.
     pub fn with_volatile_locks(self, locks: Option<&'a RegionLocks>) -> Self {
-        Reader(self.0, locks, self.2)
+        Reader(self.0, locks, self.2, self.3)
+    }
+
+    /// Makes the reader see the shared locks as the earlier commands of a batch have left them.
+    pub fn with_edited_locks(self, locks: &'a EditedLocks) -> Self {
+        Reader(self.0, self.1, self.2, Some(locks))
     }
 
     /// The stored keys and the records of the locks in a range that are only in memory, in order.
@@ -124,15 +133,31 @@ impl<'a> Reader<'a> {
     }
 
     pub fn lock(self, key: &Key) -> Result<Option<Lock>, StorageError> {
+        if let Some(shared) = self.3.and_then(|edited| edited.get(&key.stored)) {
+            return Ok(shared.clone().into_lock());
+        }
         if let Some(lock) = self.volatile_lock(key)? {
             return Ok(Some(lock));
         }
         self.0.get_with(Cf::Lock, &key.stored, |lock| Lock::decode(&key.stored, lock))?.transpose()
     }
 
-    /// The key's lock, if it belongs to this transaction.
+    pub fn shared_lock(self, key: &Key) -> Result<Option<Arc<SharedLock>>, StorageError> {
+        match self.3.and_then(|edited| edited.get(&key.stored)) {
+            Some(shared) => Ok(Some(shared.clone())),
+            None => Ok(self.lock(key)?.and_then(|lock| lock.shared)),
+        }
+    }
+
+    /// This transaction's lock on the key, which may be its undecided entry in a shared lock.
     pub fn own_lock(self, key: &Key, start_ts: Timestamp) -> Result<Option<Lock>, StorageError> {
-        Ok(self.lock(key)?.filter(|lock| lock.start_ts == start_ts))
+        let is_own = |lock: &Lock| lock.start_ts == start_ts;
+        Ok(match self.lock(key)? {
+            Some(Lock { shared: Some(shared), .. }) => {
+                shared.holders().find(|it| is_own(it)).cloned()
+            }
+            lock => lock.filter(is_own),
+        })
     }
 
     /// The record at exactly this timestamp, with its short value.
@@ -162,6 +187,11 @@ impl<'a> Reader<'a> {
     }
 
     pub fn outcome(self, key: &'a Key, start_ts: Timestamp) -> Result<Outcome, StorageError> {
+        if let Some(shared) = self.shared_lock(key)?
+            && let Some((_, ts)) = shared.commits().find(|(lock, _)| lock.start_ts == start_ts)
+        {
+            return Ok(Outcome::Committed(ts));
+        }
         // Search past newer commits of other transactions, which must not hide this one's
         // (tikv#12369).
         // A tombstone says nothing about the transaction's lock on this key, which may outlast it.
@@ -172,7 +202,7 @@ impl<'a> Reader<'a> {
             if ts == start_ts && write.rolls_back() {
                 return Ok(Outcome::RolledBack);
             }
-            if write.start_ts == start_ts {
+            if Write::is_of(versions.records.value(), start_ts) {
                 return Ok(Outcome::Committed(ts));
             }
             versions.advance();

@@ -12,6 +12,7 @@
 pub mod export;
 pub mod get;
 pub mod mvcc_info;
+mod operands;
 pub mod read_index;
 pub mod scan;
 pub mod scan_lock;
@@ -69,7 +70,8 @@ enum LockCheck {
 }
 
 impl ReadContext {
-    fn check_lock(&self, key: &Bytes, lock: &Lock) -> Result<LockCheck, StorageError> {
+    /// What one transaction's lock on a key means for this read.
+    fn check_holder(&self, key: &Bytes, lock: &Lock) -> Result<LockCheck, StorageError> {
         self.check_any_lock(key, lock, false)
     }
 

@@ -1,12 +1,16 @@
 //! Locks and versions, and their stored forms. Each stored form begins with a format number.
 
+use std::sync::Arc;
+
 use bytes::{BufMut, Bytes};
 use esker_common::text::display_key;
 use esker_model::Timestamp;
+use esker_model::operand::Operand;
 use esker_model::timestamp::MAX_PHYSICAL;
 use esker_rpc::proto::kvrpcpb::{LockInfo, Op};
 use prost::Message;
 
+use super::operands::{SharedLock, StoredOperand, StoredSharedLock};
 use crate::StorageError;
 
 /// The format number. It differs from those of raw values, which begin with 0 or 1.
@@ -31,6 +35,9 @@ pub(super) enum LockKind {
     /// Not prewritten yet.
     Pessimistic = 4,
 }
+
+/// The stored kind of a [`SharedLock`]. A release that does not know it refuses the record.
+const SHARED_KIND: u32 = 5;
 
 /// The claim of one transaction on a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -58,11 +65,17 @@ pub(super) struct Lock {
     pub with_conflict: bool,
     /// Whether readers must wait for the transaction, instead of raising `min_commit_ts`.
     pub is_pinned: bool,
+    /// Of a put: the operands that it has instead of a value. Such a lock is an entry of a shared lock.
+    pub operands: Vec<Operand>,
+    /// Whether the operands have replaced a pessimistic lock, and so keep out other operands.
+    pub is_exclusive: bool,
+    /// The key's shared lock, if this lock stands for it: see [`SharedLock::into_lock`].
+    pub shared: Option<Arc<SharedLock>>,
 }
 
 /// The stored form of a [`Lock`], after the format number. It evolves only by adding fields.
 #[derive(Message)]
-struct StoredLock {
+pub(super) struct StoredLock {
     #[prost(uint32, tag = "1")]
     kind: u32,
     #[prost(bytes = "bytes", tag = "2")]
@@ -89,6 +102,13 @@ struct StoredLock {
     value_ttl_ms: Option<u64>,
     #[prost(bool, tag = "20")]
     is_pinned: bool,
+    #[prost(message, repeated, tag = "21")]
+    operands: Vec<StoredOperand>,
+    #[prost(bool, tag = "22")]
+    is_exclusive: bool,
+    /// With [`SHARED_KIND`], the only other field.
+    #[prost(message, optional, tag = "23")]
+    shared: Option<StoredSharedLock>,
 }
 
 impl Lock {
@@ -108,7 +128,22 @@ impl Lock {
             value_ttl_ms: None,
             with_conflict: false,
             is_pinned: false,
+            operands: Vec::new(),
+            is_exclusive: false,
+            shared: None,
         }
+    }
+
+    /// The locks of the undecided transactions: this one, or the entries of the shared lock for which
+    /// it stands.
+    pub fn holders(&self) -> impl Iterator<Item = &Lock> {
+        let entries = self.shared.iter().flat_map(|shared| shared.holders());
+        entries.chain(self.shared.is_none().then_some(self))
+    }
+
+    /// The lowest timestamp at which the lock can commit.
+    pub fn lowest_commit_ts(&self) -> Timestamp {
+        self.min_commit_ts.max(self.start_ts.next())
     }
 
     pub fn is_pessimistic(&self) -> bool {
@@ -127,7 +162,7 @@ impl Lock {
     }
 
     pub fn has_long_value(&self) -> bool {
-        self.kind == LockKind::Put && self.short_value.is_none()
+        self.kind == LockKind::Put && self.short_value.is_none() && self.operands.is_empty()
     }
 
     /// Whether the lock has expired, comparing only milliseconds. At [`Timestamp::MAX`], every lock
@@ -178,8 +213,12 @@ impl Lock {
         }
     }
 
-    pub fn encode(self) -> Bytes {
-        let stored = StoredLock {
+    pub fn into_stored(self) -> StoredLock {
+        if let Some(shared) = self.shared {
+            let shared = Some(Arc::unwrap_or_clone(shared).into_stored());
+            return StoredLock { kind: SHARED_KIND, shared, ..StoredLock::default() };
+        }
+        StoredLock {
             kind: self.kind as u32,
             primary: self.primary,
             start_ts: self.start_ts.0,
@@ -193,7 +232,14 @@ impl Lock {
             value_ttl_ms: self.value_ttl_ms,
             with_conflict: self.with_conflict,
             is_pinned: self.is_pinned,
-        };
+            operands: self.operands.into_iter().map(StoredOperand::of).collect(),
+            is_exclusive: self.is_exclusive,
+            shared: None,
+        }
+    }
+
+    pub fn encode(self) -> Bytes {
+        let stored = self.into_stored();
         let mut out = Vec::with_capacity(1 + stored.encoded_len());
         out.push(FORMAT);
         stored.encode(&mut out).expect("a buffer that grows is never full");
@@ -205,9 +251,17 @@ impl Lock {
         let corrupt = || malformed("lock", key);
         let message = stored.strip_prefix(&[FORMAT]).ok_or_else(corrupt)?;
         let stored = StoredLock::decode(Bytes::copy_from_slice(message)).map_err(|_| corrupt())?;
+        Lock::from_stored(stored).ok_or_else(corrupt)
+    }
+
+    /// `None` if the stored lock is malformed.
+    pub fn from_stored(stored: StoredLock) -> Option<Lock> {
+        if stored.kind == SHARED_KIND {
+            return Arc::new(SharedLock::from_stored(stored.shared?)?).into_lock();
+        }
         let kinds = [LockKind::Put, LockKind::Delete, LockKind::Lock, LockKind::Pessimistic];
-        Ok(Lock {
-            kind: kinds.into_iter().find(|kind| *kind as u32 == stored.kind).ok_or_else(corrupt)?,
+        Some(Lock {
+            kind: kinds.into_iter().find(|kind| *kind as u32 == stored.kind)?,
             primary: stored.primary,
             start_ts: Timestamp(stored.start_ts),
             ttl_ms: stored.ttl_ms,
@@ -220,6 +274,9 @@ impl Lock {
             value_ttl_ms: stored.value_ttl_ms,
             with_conflict: stored.with_conflict,
             is_pinned: stored.is_pinned,
+            operands: stored.operands.iter().map(StoredOperand::operand).collect::<Option<_>>()?,
+            is_exclusive: stored.is_exclusive,
+            shared: None,
         })
     }
 }
@@ -252,12 +309,15 @@ pub(super) enum WriteKind {
 /// A version or a rollback, without its value.
 ///
 /// ```text
-/// format: u8 | kind: u8 | flags: u8 | start_ts: u64 | last_change or expires_at: u64 | the short value
+/// format: u8 | kind: u8 | flags: u8 | start_ts: u64 | last_change or expires_at: u64 | others | the short value
 /// format: u8 | kind: u8 | flags: u8 | start_ts: u64 | collapsed: u8 | last_commit: u64, if known
 /// ```
 ///
 /// Only a lock has `last_change`, and only a put that expires has `expires_at`. The second form is a
 /// rollback. Its last two fields are optional, and a reader may ignore them.
+///
+/// Only a put of operands can have `others`: a 16-bit count, and the start timestamps of that many
+/// further transactions that committed with it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Write {
     pub kind: WriteKind,
@@ -274,6 +334,13 @@ const HAS_SHORT_VALUE: u8 = 1;
 const HAS_OVERLAPPED_ROLLBACK: u8 = 2;
 const IS_PROTECTED: u8 = 4;
 const EXPIRES: u8 = 8;
+const HAS_OTHERS: u8 = 16;
+
+/// The position of the flags in a stored record.
+const FLAGS_AT: usize = 2;
+
+/// A record, the start timestamps of its further transactions, and its short value.
+type Parsed<'a> = (Write, &'a [[u8; 8]], Option<&'a [u8]>);
 
 impl Write {
     /// A record with all optional fields unset.
@@ -313,9 +380,15 @@ impl Write {
     }
 
     pub fn encode(&self, short_value: Option<&[u8]>) -> Bytes {
+        self.encode_for(&[], short_value)
+    }
+
+    /// Encodes a put that is also the commit of the transactions that started at `others`.
+    pub fn encode_for(&self, others: &[Timestamp], short_value: Option<&[u8]>) -> Bytes {
         let flag = |is_set: bool, flag: u8| if is_set { flag } else { 0 };
         let flags = flag(short_value.is_some(), HAS_SHORT_VALUE)
             | flag(self.expires_at.is_some(), EXPIRES)
+            | flag(!others.is_empty(), HAS_OTHERS)
             | flag(self.has_overlapped_rollback, HAS_OVERLAPPED_ROLLBACK)
             | flag(
                 matches!(self.kind, WriteKind::Rollback { is_protected: true, .. }),
@@ -336,6 +409,10 @@ impl Write {
         out.put_u64(self.start_ts.0);
         out.extend(collapsed);
         timestamp.into_iter().for_each(|ts| out.put_u64(ts.0));
+        if !others.is_empty() {
+            out.put_u16(u16::try_from(others.len()).expect("a shared lock has few entries"));
+            others.iter().for_each(|start_ts| out.put_u64(start_ts.0));
+        }
         out.put_slice(value);
         out.into()
     }
@@ -345,16 +422,37 @@ impl Write {
         key: &[u8],
         stored: &'a [u8],
     ) -> Result<(Write, Option<&'a [u8]>), StorageError> {
-        Write::parse(stored).ok_or_else(|| malformed("version", key))
+        let (write, _, value) = Write::parse(stored).ok_or_else(|| malformed("version", key))?;
+        Ok((write, value))
     }
 
-    fn parse(stored: &[u8]) -> Option<(Write, Option<&[u8]>)> {
+    /// Whether a stored record belongs to the transaction that started at `start_ts`.
+    pub fn is_of(stored: &[u8], start_ts: Timestamp) -> bool {
+        Write::parse(stored).is_some_and(|(write, others, _)| {
+            write.start_ts == start_ts || others.contains(&start_ts.0.to_be_bytes())
+        })
+    }
+
+    /// A copy of a stored version, which was decoded before, with `has_overlapped_rollback` set.
+    pub fn with_overlapped_rollback(stored: &[u8]) -> Bytes {
+        let mut both = stored.to_vec();
+        both[FLAGS_AT] |= HAS_OVERLAPPED_ROLLBACK;
+        both.into()
+    }
+
+    fn parse(stored: &[u8]) -> Option<Parsed<'_>> {
         let [FORMAT, kind, flags, remaining @ ..] = stored else { return None };
         let (start_ts, mut remaining) = remaining.split_first_chunk()?;
         let mut expires_at = None;
         if flags & EXPIRES != 0 {
             let (at, value) = remaining.split_first_chunk()?;
             (expires_at, remaining) = (Some(Timestamp(u64::from_be_bytes(*at))), value);
+        }
+        let mut others = &[][..];
+        if flags & HAS_OTHERS != 0 {
+            let (count, list) = remaining.split_first_chunk()?;
+            (others, remaining) =
+                list.split_at_checked(8 * usize::from(u16::from_be_bytes(*count)))?;
         }
         let kind = match kind {
             b'P' => WriteKind::Put,
@@ -380,7 +478,7 @@ impl Write {
             has_overlapped_rollback: flags & HAS_OVERLAPPED_ROLLBACK != 0,
             expires_at,
         };
-        Some((write, (flags & HAS_SHORT_VALUE != 0).then_some(remaining)))
+        Some((write, others.as_chunks().0, (flags & HAS_SHORT_VALUE != 0).then_some(remaining)))
     }
 }
 
@@ -408,6 +506,8 @@ mod tests {
                 with_conflict: flags[1],
                 value_ttl_ms: flags[0].then_some(numbers[3]),
                 is_pinned: flags[0] != flags[1],
+                is_exclusive: flags[1],
+                operands: [Operand::Add, Operand::Min, Operand::Max].map(|it| it(numbers[3].cast_signed())).into(),
                 secondaries: keys.into_iter().map(Bytes::from).collect(),
                 short_value: value.clone().map(Bytes::from),
                 ..Lock::new(LockKind::Put, "p".into(), start_ts, numbers[4])
@@ -423,8 +523,14 @@ mod tests {
                 let expires_at = (kind == WriteKind::Put && flags[0]).then_some(third);
                 let write = Write { has_overlapped_rollback: flags[1], expires_at, ..Write::new(kind, start_ts) };
                 let stored = write.encode(value);
-                prop_assert_eq!(Write::parse(&stored), Some((write, value)));
+                prop_assert_eq!(Write::decode(b"k", &stored).ok(), Some((write, value)));
             }
+            let folded = Write { expires_at: Some(third), ..Write::new(WriteKind::Put, start_ts) };
+            let stored = Write::with_overlapped_rollback(&folded.encode_for(&[other], Some(b"7")));
+            let both = Write { has_overlapped_rollback: true, ..folded };
+            prop_assert_eq!(Write::decode(b"k", &stored).ok(), Some((both, Some(&b"7"[..]))));
+            prop_assert!(Write::is_of(&stored, start_ts) && Write::is_of(&stored, other));
+            prop_assert_eq!(Write::is_of(&stored, third), third == start_ts || third == other);
         }
 
         #[test]

@@ -7,14 +7,19 @@
 //!
 //! That write also proves that this store still leads. A command that ends without one has a quorum confirm
 //! its view before it responds.
+//!
+//! A command on ranges cannot latch their keys. It holds its region's latch instead, which all other
+//! commands share. Commands on one counter run together, as a [`batch`].
+
+mod batch;
 
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use esker_common::quota::{AsyncPermit, AsyncQuota};
-use esker_model::Timestamp;
 use esker_model::limits::MAX_COMMAND_BYTES;
+use esker_model::{Region, Timestamp};
 use esker_raftstore::config::RETRY_TIMEOUT;
 use esker_raftstore::{Leaseholder, ReadDelegate, RequestContext, RequestError};
 use esker_rpc::service::MAX_INLINE_KEYS;
@@ -25,7 +30,8 @@ use super::Transactions;
 use super::changes::Changes;
 use super::inline::InlineCommands;
 use super::key::Key;
-use super::latches::{self, Held, Latches};
+use super::latches::{self, Held, Latches, Mode};
+use super::operands::EditedLocks;
 use super::reader::Reader;
 use super::recent_writes::Recent;
 use super::straddling::fence_rollbacks;
@@ -46,6 +52,9 @@ const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 pub(super) struct Scheduler {
     pub latches: Latches,
+    /// Keyed by region id. A command acquires its region's latch before those of its keys.
+    regions: Latches,
+    batches: batch::Batches,
     inline: InlineCommands,
     in_flight: AsyncQuota,
     /// A separate quota for commands that wait for a latch. Without it, retries on one key whose
@@ -58,6 +67,8 @@ impl Scheduler {
     pub fn new(bytes: usize) -> Self {
         Scheduler {
             latches: Latches::default(),
+            regions: Latches::default(),
+            batches: Default::default(),
             inline: InlineCommands::default(),
             in_flight: AsyncQuota::new(bytes),
             waiting: AsyncQuota::new(bytes / 2),
@@ -67,14 +78,30 @@ impl Scheduler {
     /// Acquires the latches of a command of size `bytes`. Fails if too many commands are already
     /// waiting. The future must run to completion.
     pub async fn latch(&self, hashes: Vec<u64>, bytes: usize) -> Result<Held<'_>, RequestError> {
-        let busy = || RequestError::ServerIsBusy {
-            reason: "too many commands of transactions wait for their keys".into(),
-        };
         let must_wait = hashes.iter().any(|hash| self.latches.is_held(*hash));
-        let _waiting = must_wait
-            .then(|| self.waiting.try_acquire(bytes.min(self.waiting.limit())).ok_or_else(busy))
-            .transpose()?;
+        let _waiting = must_wait.then(|| self.waiting_permit(bytes)).transpose()?;
         Ok(self.latches.acquire(hashes).await)
+    }
+
+    /// Like [`latch`](Self::latch), for the latch of a region.
+    async fn latch_region(
+        &self,
+        region: u64,
+        mode: Mode,
+        bytes: usize,
+    ) -> Result<Held<'_>, RequestError> {
+        if let Some(held) = self.regions.try_acquire(mode, region) {
+            return Ok(held);
+        }
+        let _waiting = self.waiting_permit(bytes)?;
+        Ok(self.regions.acquire_in(mode, vec![region]).await)
+    }
+
+    fn waiting_permit(&self, bytes: usize) -> Result<AsyncPermit, RequestError> {
+        let permit = self.waiting.try_acquire(bytes.min(self.waiting.limit()));
+        permit.ok_or_else(|| RequestError::ServerIsBusy {
+            reason: "too many commands of transactions wait for their keys".into(),
+        })
     }
 }
 
@@ -94,11 +121,32 @@ pub(super) struct Needs {
     pub time: bool,
     /// The command may take locks that stay in memory.
     pub volatile_locks: bool,
+    /// The command works on ranges, so no other command of its region may run beside it.
+    pub ranges: bool,
+    /// The command finds everything about a counter through the counter's lock, so it can run in a
+    /// batch.
+    pub may_join_batch: bool,
+    /// The transaction for which the command wants its keys exclusively. If it writes nothing, it
+    /// claims the counters among them.
+    pub writer: Option<Timestamp>,
+}
+
+impl Needs {
+    /// The needs of a command on ranges that only ends locks or removes garbage.
+    pub fn for_ranges() -> Needs {
+        Needs { ranges: true, time: true, ..Needs::default() }
+    }
+
+    /// The needs of a command that only changes or ends a transaction's existing locks.
+    pub fn batched() -> Needs {
+        Needs { may_join_batch: true, ..Needs::default() }
+    }
 }
 
 /// The inputs and the output of a command's decision.
 pub(super) struct CommandContext<'a> {
     pub keys: &'a [Key],
+    pub region: &'a Region,
     pub reader: Reader<'a>,
     pub recent: Recent<'a>,
     pub changes: &'a mut Changes,
@@ -139,18 +187,22 @@ impl Storage {
         let keys = keys.into();
         let permit = self.reserve_command(target, &keys, needs).await?;
         let context = RequestContext { replica_read: false, tag: None, ..target.context };
-        let (storage, target) = (self.clone(), Target { context, ..target });
-        let may_run_inline = keys.len() <= MAX_INLINE_KEYS;
+        let target = Target { context, ..target };
         let (mut done, output) = oneshot::channel();
-        let command = metrics::scoped(async move {
-            let mut unconfirmed = None;
-            let caller = (&mut done, &mut unconfirmed);
-            let outcome =
-                storage.under_latches(target, keys, permit.bytes(), needs, decide, caller).await;
-            drop((permit, storage));
-            let _ = done.send((outcome, unconfirmed));
-        });
-        self.txn().scheduler.inline.begin(command, may_run_inline).await;
+        if let Some(counter) = self.batch_of(target, &keys, needs) {
+            self.join_batch((counter, target), (keys, needs, permit), decide, done)?.await;
+        } else {
+            let (storage, may_run_inline) = (self.clone(), keys.len() <= MAX_INLINE_KEYS);
+            let command = metrics::scoped(async move {
+                let mut unconfirmed = None;
+                let (size, caller) = ((permit.bytes(), None), (&mut done, &mut unconfirmed));
+                let outcome =
+                    storage.under_latches(target, keys, size, needs, decide, caller).await;
+                drop((permit, storage));
+                let _ = done.send((outcome, unconfirmed));
+            });
+            self.txn().scheduler.inline.begin(command, may_run_inline).await;
+        }
         let (outcome, unconfirmed) =
             output.await.map_err(|_| RequestError::Undetermined(target.region))?;
         self.begin_confirmation(&target, unconfirmed).wait(self.store()).await?;
@@ -182,14 +234,17 @@ impl Storage {
         &self,
         target: Target,
         keys: Arc<[Key]>,
-        bytes: usize,
+        (bytes, turn): (usize, Option<Held<'_>>),
         needs: Needs,
         decide: impl Decide<A>,
         (caller, unconfirmed): (&mut oneshot::Sender<Outcome<A>>, &mut Option<Leaseholder>),
     ) -> Result<A, StorageError> {
         let region = target.region;
         let hashes = keys.iter().map(|key| latches::hash(&key.stored)).collect();
-        let latches = self.txn().scheduler.latch(hashes, bytes).await?;
+        let scheduler = &self.txn().scheduler;
+        let mode = if needs.ranges { Mode::Exclusive } else { Mode::Shared };
+        let region_latch = scheduler.latch_region(region.0, mode, bytes).await?;
+        let latches = (scheduler.latch(hashes, bytes).await?, region_latch, turn);
         if caller.is_closed() {
             return Err(RequestError::StaleCommand(region).into());
         }
@@ -227,26 +282,43 @@ impl Storage {
         let may_have_raw_values = self.uses_plain_keys();
         let run = move || {
             let inherited = inherited.unwrap_or(Timestamp::MAX);
+            let reader = Reader::of(&view).with_volatile_locks(in_memory.as_deref());
+            let recent = Recent { recent_writes: &shared.recent_writes, inherited };
             let mut changes = Changes::default();
             let output = decide(CommandContext {
                 keys: &keys,
-                reader: Reader::new(view.uncounted()).with_volatile_locks(in_memory.as_deref()),
-                recent: Recent { recent_writes: &shared.recent_writes, inherited },
+                region: view.descriptor(),
+                reader,
+                recent,
                 changes: &mut changes,
                 shared: &shared,
                 safe_point,
                 now_s,
                 may_have_raw_values,
-            })?;
-            if let Some(key) = straddling {
-                fence_rollbacks(Reader::new(view.uncounted()), &key, &mut changes.mutations)?;
+            });
+            match needs.writer {
+                Some(_) if output.is_ok() && !changes.mutations.is_empty() => {
+                    shared.counters.release(&keys)
+                }
+                Some(start_ts) => shared.counters.claim(&keys, start_ts),
+                None => {}
             }
+            let output = output?;
+            if !changes.edits.is_empty() {
+                let mut edited = EditedLocks::default();
+                edited.apply(reader, &mut changes)?;
+                edited.write((reader, recent), &mut changes)?;
+            }
+            if let Some(key) = straddling {
+                fence_rollbacks(reader, &key, &mut changes.mutations)?;
+            }
+            std::mem::take(&mut changes.ranges).finish(reader, &mut changes.mutations)?;
             shared.recent_writes.record(&changes.mutations)?;
             Ok((output, changes))
         };
         let (output, changes) =
             if is_short { run()? } else { Box::pin(self.read_long(region, run)).await? };
-        let Changes { mut mutations, holders, published, may_stay_in_memory } = changes;
+        let Changes { mut mutations, holders, published, may_stay_in_memory, .. } = changes;
         let is_latched = |key: &[u8]| self.txn().scheduler.latches.is_held(latches::hash(key));
         debug_assert!(
             holders.iter().all(|(key, _)| is_latched(key)),

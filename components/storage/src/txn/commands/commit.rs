@@ -3,6 +3,7 @@
 //! | the key has | response | effect |
 //! |---|---|---|
 //! | this transaction's prewritten lock | success | a version takes its place |
+//! | its operands in a shared lock | success | they become a version once no undecided ones can precede them |
 //! | its prewritten lock with a `min_commit_ts` above the commit | `commit_ts_expired` | none: a reader has passed the lock |
 //! | this transaction's pessimistic lock | success | the lock is removed, without a version (tikv#14557) |
 //! | this transaction's commit | success | none |
@@ -42,6 +43,9 @@ pub(crate) async fn commit(
         && let Some(primary) = Box::pin(storage.primary_of(target, start_ts, &keys)).await?
     {
         has_primary = move_to_front(&mut keys, &primary);
+    } else {
+        // Shared locks may make even these keys too large for one log entry.
+        move_to_front(&mut keys, &request.primary_key);
     }
     let (first, remaining) = keys.split_at(first_part(&keys));
     storage.execute_in_parts(target, first, &commit).await?;
@@ -88,6 +92,9 @@ pub(super) fn commit_key(
                 min_commit_ts: lock.min_commit_ts.0,
             };
             return Err(KeyError { commit_ts_expired: Some(expired), ..KeyError::default() }.into());
+        }
+        Some(lock) if !lock.operands.is_empty() => {
+            return cx.changes.commit((cx.reader, cx.recent), key, &lock, commit_ts);
         }
         Some(lock) => cx.changes.commit((cx.reader, cx.recent), key, &lock, commit_ts)?,
         None => {

@@ -113,7 +113,7 @@ impl Ingest {
         let keys = writes.iter().map(|(key, ..)| Key::clone(key)).collect();
         let published = cx.shared.lock_table.publish(keys, lock.clone());
         let commit_ts = published.min_commit_ts();
-        cx.changes.published = Some(published);
+        cx.changes.published.push(published);
         for (key, value, expires_at_ms) in writes {
             lock.value_ttl_ms =
                 expires_at_ms.map(|at_ms| at_ms.saturating_sub(commit_ts.physical()));

@@ -146,7 +146,9 @@ async fn lock_or_wait(
     let until = Instant::now() + max_wait;
     let bytes = keys.len() * locking.lock.primary.len();
     let volatile_locks = locking.tolerates_loss;
-    let needs = Needs { bytes, safe_point: true, space: true, volatile_locks, ..Needs::default() };
+    let writer = Some(locking.lock.start_ts);
+    let needs =
+        Needs { bytes, safe_point: true, space: true, volatile_locks, writer, ..Needs::default() };
     let has_moved = || storage.has_moved(target);
     let mut locking = locking.clone();
     loop {

@@ -11,6 +11,8 @@
 //! | a value, and must have none | `already_exist` | the same | the same |
 //! | this transaction's commit | success with its timestamp, and nothing is written | the same | the same |
 //!
+//! Operands have their own table in [`operands`].
+//!
 //! `CheckNotExists` leaves no lock, unless the commit depends on one there: see [`Prewrite::locks_checked_key`].
 //!
 //! With `use_async_commit`, the locks get a `min_commit_ts` above every read so far. With
@@ -23,12 +25,14 @@
 
 mod check;
 mod commit_ts;
+mod operands;
 mod request;
 mod with_ranges;
 mod with_reads;
 mod write;
 
 use bytes::Bytes;
+use esker_model::operand::Operand;
 use esker_model::{KeyRange, Timestamp};
 use esker_rpc::admission::responses::ResponsePermit;
 use esker_rpc::proto::kvrpcpb::write_conflict::Reason;
@@ -58,6 +62,8 @@ struct Change {
     /// `None` for a key that is only checked.
     kind: Option<LockKind>,
     value: Bytes,
+    /// If there are any, they take the place of the value.
+    operands: Vec<Operand>,
     value_ttl_ms: Option<u64>,
     must_be_new: bool,
     assertion: Assertion,
@@ -75,6 +81,8 @@ enum Check {
     Locked,
     /// The pessimistic lock of another key.
     Skipped,
+    /// Nothing, because operands conflict with no earlier write.
+    Commutes,
 }
 
 struct Prewrite {
@@ -105,12 +113,13 @@ enum Found {
 
 pub(crate) async fn prewrite(
     storage: &Storage,
-    mut request: PrewriteRequest,
+    request: PrewriteRequest,
     caller: Caller,
 ) -> Result<(PrewriteResponse, ResponsePermit), StorageError> {
-    let mut response = match request.reads.take() {
-        Some(reads) => Box::pin(with_reads::commit(storage, request, &reads, &caller)).await?,
-        None => prewrite_and_wait(storage, request).await?,
+    let mut response = if request.mutations.iter().any(operands::is_operand) {
+        Box::pin(operands::prewrite_in_turn(storage, request, &caller)).await?
+    } else {
+        attempt(storage, request, &caller).await?
     };
     if response.errors.len() <= 1 {
         return Ok((response, ResponsePermit::default()));
@@ -123,6 +132,17 @@ pub(crate) async fn prewrite(
         response.errors.truncate(1);
     }
     Ok((response, reservation.finish(bytes)))
+}
+
+async fn attempt(
+    storage: &Storage,
+    mut request: PrewriteRequest,
+    caller: &Caller,
+) -> Result<PrewriteResponse, StorageError> {
+    match request.reads.take() {
+        Some(reads) => Box::pin(with_reads::commit(storage, request, &reads, caller)).await,
+        None => prewrite_and_wait(storage, request).await,
+    }
 }
 
 async fn prewrite_and_wait(
@@ -149,6 +169,8 @@ async fn prewrite_and_wait(
         safe_point: true,
         max_ts: prewrite.is_async || prewrite.tries_one_phase,
         space: prewrite.changes.iter().any(|change| change.kind == Some(LockKind::Put)),
+        may_join_batch: prewrite.has_operands(),
+        writer: (!prewrite.has_operands()).then_some(prewrite.lock.start_ts),
         ..Needs::default()
     };
     if let Some(ranges) = ranges {
@@ -212,6 +234,7 @@ impl Prewrite {
         match failed_assertion {
             _ if !errors.is_empty() => Ok(PrewriteResponse { errors, ..Default::default() }),
             Some(error) => Err(error.into()),
+            None if self.has_operands() => self.write_with_operands(cx, found),
             None => self.write(cx, found),
         }
     }

@@ -89,6 +89,19 @@ fn resolve(
     outcomes: &Outcomes,
 ) -> Result<(), StorageError> {
     let Some(lock) = cx.reader.lock(key)? else { return Ok(()) };
+    if lock.shared.is_none() {
+        return resolve_holder(cx, key, lock, outcomes);
+    }
+    let mut ended = lock.holders().filter(|holder| outcomes.contains_key(&holder.start_ts));
+    ended.try_for_each(|holder| resolve_holder(cx, key, holder.clone(), outcomes))
+}
+
+fn resolve_holder(
+    cx: &mut CommandContext<'_>,
+    key: &Key,
+    lock: Lock,
+    outcomes: &Outcomes,
+) -> Result<(), StorageError> {
     let start_ts = lock.start_ts;
     match outcomes.get(&start_ts) {
         // The primary may have committed below this lock's `min_commit_ts`. Commit anyway, because

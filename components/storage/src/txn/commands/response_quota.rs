@@ -45,7 +45,7 @@ impl Storage {
     ) -> Result<(A, ResponsePermit), StorageError> {
         let mut reservation = self.reserve_response(caller.connection.clone());
         loop {
-            let attempt = self.execute(target, keys.clone(), Needs::default(), move |mut cx| {
+            let attempt = self.execute(target, keys.clone(), Needs::batched(), move |mut cx| {
                 let mut listed = ListedLocks { reservation, bytes: 0 };
                 match decide(&mut cx, &mut listed) {
                     Err(StorageError::QuotaExceeded) => {

@@ -21,7 +21,7 @@ pub(crate) async fn heart_beat(
     let target = storage.target(request.context.as_ref())?;
     let (start_ts, ttl_ms) = (Timestamp(request.start_version), request.advise_lock_ttl);
     let primary = Key::new(&target, &request.primary_lock)?;
-    let extended = storage.execute(target, [primary], Needs::default(), move |cx| {
+    let extended = storage.execute(target, [primary], Needs::batched(), move |cx| {
         let key = &cx.keys[0];
         let lock =
             cx.reader.own_lock(key, start_ts)?.ok_or_else(|| txn_not_found(start_ts, key))?;

@@ -331,14 +331,14 @@ fn resolve(
             locks.seek(range.start());
         }
         let mut resolved = *limit;
-        let mut hold_back = |stored: &[u8], mut lock: Lock| {
+        let mut hold_back = |stored: &[u8], lock: &Lock| {
             if lock.changes_data() && !bug!(ResolvePastLocks) {
                 resolved = resolved.min(lock.start_ts);
                 if lock.start_ts.physical() + OLD_LOCK_MS <= ts.physical()
                     && resolution.old_locks.len() < MAX_OLD_LOCKS / sharers
                     && old_bytes < MAX_OLD_LOCK_BYTES / sharers
                 {
-                    lock.secondaries.clear();
+                    let lock = Lock { secondaries: Vec::new(), ..lock.clone() };
                     old_bytes += stored.len() + lock.primary.len();
                     resolution.old_locks.push(lock.info(&Key::of_stored(stored)?.plain));
                 }
@@ -346,11 +346,12 @@ fn resolve(
             Ok::<(), StorageError>(())
         };
         while locks.valid()? && range.is_above(locks.key()) {
-            hold_back(locks.key(), Lock::decode(locks.key(), locks.value())?)?;
+            let lock = Lock::decode(locks.key(), locks.value())?;
+            lock.holders().try_for_each(|holder| hold_back(locks.key(), holder))?;
             locks.next();
         }
         for found in Reader::new(view).range_locks(range, usize::MAX, Lock::changes_data)? {
-            hold_back(&found.key.stored, found.lock)?;
+            hold_back(&found.key.stored, &found.lock)?;
         }
         resolution.spans.push((*id, resolved));
     }

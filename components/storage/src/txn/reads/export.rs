@@ -13,7 +13,7 @@ use esker_model::{KeyRange, Timestamp, memcomparable};
 use esker_mutants::bug;
 use esker_raftstore::state::bounds;
 use esker_rpc::admission::responses::ResponsePermit;
-use esker_rpc::proto::bulkpb::{ExportRequest, ExportResponse, TxnId};
+use esker_rpc::proto::bulkpb::{ExportRequest, ExportResponse};
 use esker_rpc::proto::kvrpcpb::{Context, LockInfo};
 use esker_rpc::service::Caller;
 
@@ -51,7 +51,6 @@ struct Export {
     after: Option<Timestamp>,
     /// The `from` of the first key.
     resume: Option<Timestamp>,
-    passed: Vec<TxnId>,
 }
 
 pub(crate) async fn export(
@@ -95,16 +94,18 @@ pub(crate) async fn export(
         None => Some(range.clone()),
     };
     let asked = (context.as_ref(), until_ts, true);
-    let reading = match storage.begin_read(&mut target, asked, Span::Ranges(part.as_slice())).await
-    {
-        Err(StorageError::Key(error)) if error.locked.is_some() => {
-            let locks = error.locked.into_iter().map(|lock| *lock).collect();
-            let next_key = Some(start_key);
-            let blocked = ExportResponse { locks, next_key, resume_ts, ..Default::default() };
-            return Ok((blocked, ResponsePermit::default()));
-        }
-        reading => reading?,
-    };
+    let mut reading =
+        match storage.begin_read(&mut target, asked, Span::Ranges(part.as_slice())).await {
+            Err(StorageError::Key(error)) if error.locked.is_some() => {
+                let locks = error.locked.into_iter().map(|lock| *lock).collect();
+                let next_key = Some(start_key);
+                let blocked = ExportResponse { locks, next_key, resume_ts, ..Default::default() };
+                return Ok((blocked, ResponsePermit::default()));
+            }
+            reading => reading?,
+        };
+    reading.resolved.extend(passed.into_iter().map(|txn| (txn.start_ts, Some(txn.primary))));
+    reading.resolved.sort_unstable();
     let view = storage.view(target).await?;
     check_key(view.descriptor(), range.start())?;
     let safe_point = storage.safe_point(target.region).await?;
@@ -122,7 +123,6 @@ pub(crate) async fn export(
         reading,
         after,
         resume: (resume_ts != 0).then_some(Timestamp(resume_ts)),
-        passed,
     };
     let read = move |chunk: &mut Chunk| export.read(chunk);
     let (entries, (next, locks), permit) =
@@ -269,11 +269,6 @@ impl Export {
             let stored = memcomparable::encode(&next.key);
             if next.from.is_some() { key::at(&stored, Timestamp::ZERO) } else { stored.to_vec() }
         });
-        let is_passed = |lock: &LockInfo| {
-            let is_own =
-                |txn: &TxnId| txn.start_ts == lock.lock_version && txn.primary == lock.primary_lock;
-            self.passed.iter().any(is_own)
-        };
         let upper = reached.as_deref().or(end).map(Bytes::copy_from_slice);
         if let Ok(read) = KeyRange::new(self.range.start().clone(), upper) {
             for found in
@@ -282,7 +277,7 @@ impl Export {
                 if blocking.len() < MAX_REPORTED_LOCKS / 2
                     && self.reading.check_range_lock(&found.key.plain, &found.lock).is_err()
                 {
-                    blocking.extend(Some(found.info()).filter(|lock| !is_passed(lock)));
+                    blocking.push(found.info());
                 }
             }
         }
@@ -290,14 +285,12 @@ impl Export {
         locks.seek_to_first();
         while blocking.len() < MAX_REPORTED_LOCKS && locks.valid()? {
             let key = Key::of_stored(locks.key())?;
-            let lock = Lock::decode(locks.key(), locks.value())?;
-            if !matches!(self.reading.check_lock(&key.plain, &lock)?, LockCheck::Passed) {
+            let mut lock = Lock::decode(locks.key(), locks.value())?;
+            if let LockCheck::Blocks(error) = self.reading.check_lock(&key.plain, &mut lock)? {
                 // Omit the secondaries: there may be many, and a resolver gets them from the
                 // primary.
-                let lock = Lock { secondaries: Vec::new(), ..lock }.info(&key.plain);
-                if !is_passed(&lock) {
-                    blocking.push(lock);
-                }
+                blocking
+                    .extend(error.locked.map(|lock| LockInfo { secondaries: Vec::new(), ..*lock }));
             }
             locks.next();
         }

@@ -15,6 +15,7 @@ use esker_rpc::page::page_limit;
 use esker_rpc::proto::kvrpcpb::*;
 use esker_rpc::service::Caller;
 
+use super::operands::get_newest;
 use super::{LockCheck, ReadContext};
 use crate::pairs::Pairs;
 use crate::reads::{Read, TimeSlice};
@@ -40,8 +41,8 @@ fn find<T>(
     // Only this lookup counts towards the region's load, as reported to placement.
     let lock =
         view.get_with(esker_engine::Cf::Lock, &key.stored, |lock| Lock::decode(&key.stored, lock))?;
-    if let Some(lock) = lock.transpose()? {
-        match reading.check_lock(&key.plain, &lock)? {
+    if let Some(mut lock) = lock.transpose()? {
+        match reading.check_lock(&key.plain, &mut lock)? {
             LockCheck::Passed => {}
             LockCheck::Blocks(error) => return Err(StorageError::Key(error)),
             LockCheck::Committed if lock.kind == LockKind::Delete => return Ok(None),
@@ -75,6 +76,9 @@ pub(crate) async fn get(
 ) -> Result<(GetResponse, ResponsePermit), StorageError> {
     let mut target = storage.target(request.context.as_ref())?;
     let keys = [Key::new(&target, &request.key)?];
+    if request.version == Timestamp::MAX.0 && storage.txn().counters.contains(&keys[0]) {
+        return get_newest(storage, request, caller).await;
+    }
     let asked = (request.context.as_ref(), request.version, request.need_commit_ts);
     let reading = storage.begin_read(&mut target, asked, Span::Keys(&keys)).await?;
     let (view, holder) = storage.unconfirmed_view(target).await?;

@@ -363,13 +363,13 @@ impl Scan {
         let enough = (limit - self.found.len()).saturating_mul(*step);
         let (mut pairs, merged) = (pairs.into_iter().peekable(), &mut self.chunk);
         while merged.len() < enough && locks.valid()? {
-            let (key, lock) =
+            let (key, mut lock) =
                 (Key::of_stored(locks.key())?, Lock::decode(locks.key(), locks.value())?);
             let is_before = |pair: &KvPair| {
                 if *is_reverse { pair.key > key.plain } else { pair.key < key.plain }
             };
             merged.extend(std::iter::from_fn(|| pairs.next_if(is_before)));
-            let check = reading.check_lock(&key.plain, &lock)?;
+            let check = reading.check_lock(&key.plain, &mut lock)?;
             if !matches!(check, LockCheck::Passed) {
                 pairs.next_if(|pair| pair.key == key.plain);
             }

@@ -52,10 +52,10 @@ impl<F: Fn(&Lock) -> bool + Send + 'static> Read for Locks<F> {
                 let (key, lock) =
                     (Key::of_stored(locks.key())?, Lock::decode(locks.key(), locks.value())?);
                 let behind = slice.charge(locks.value().len()).then(|| key.at(Timestamp::ZERO));
-                if (self.wanted)(&lock) {
-                    let info = lock.info(&key.plain);
+                for holder in lock.holders().filter(|holder| (self.wanted)(holder)) {
+                    let info = holder.info(&key.plain);
                     slice.add_pair(2 * key.stored.len(), lock_bytes(&info))?;
-                    self.found.push((key, info));
+                    self.found.push((key.clone(), info));
                 }
                 if let Some(behind) = behind {
                     self.remaining =
@@ -73,10 +73,12 @@ impl<F: Fn(&Lock) -> bool + Send + 'static> Read for Locks<F> {
                 self.found.insert(at, (found.key, info));
             }
         }
-        // If the limit parts a key's lock from a range lock under the same key, the next page shows the
-        // range lock under its next key. If it has no other, it ends together with the key's lock, or
-        // changes no data.
-        self.found.truncate(self.limit);
+        // A client continues after the last key, so it must get all locks of that key, even beyond
+        // the limit. Garbage collection would otherwise miss entries of a shared lock.
+        if let Some((last, _)) = self.limit.checked_sub(1).and_then(|at| self.found.get(at)) {
+            let kept = self.found.partition_point(|(key, _)| key <= last);
+            self.found.truncate(kept);
+        }
         Ok(Some(std::mem::take(&mut self.found)))
     }
 }

@@ -6,6 +6,7 @@
 //! | a put or a delete after `read_ts`, up to the commit timestamp | `conflict` |
 //! | a range deletion in that time, or a value that expires in it | `conflict` |
 //! | another transaction's lock that may commit such a change | `locked`, unless there is a conflict too |
+//! | operands that have committed in that time, and are no version yet | `conflict` |
 //! | a pessimistic lock, a lock or version without data, or a rollback | success |
 //! | this transaction's lock | as without it |
 //!
@@ -233,13 +234,21 @@ impl Validation {
         key: &Key,
         lock: &Lock,
     ) -> Result<(), StorageError> {
-        if lock.start_ts != self.reads.start_ts
-            && self.locks.len() < MAX_REPORTED_LOCKS
-            && let LockCheck::Blocks(error) = self.reading.check_lock(&key.plain, lock)?
-            && !bug!(ValidatePastLocks)
-        {
-            slice.add_pair(error.locked.as_deref().map_or(0, lock_bytes), 0)?;
-            self.locks.push(*error);
+        for (entry, ts) in lock.shared.iter().flat_map(|shared| shared.commits()) {
+            if ts <= self.reading.ts {
+                let write = Write::new(WriteKind::Put, entry.start_ts);
+                self.check_version(&key.stored, Version { ts, write })?;
+            }
+        }
+        for holder in lock.holders() {
+            if holder.start_ts != self.reads.start_ts
+                && self.locks.len() < MAX_REPORTED_LOCKS
+                && let LockCheck::Blocks(error) = self.reading.check_holder(&key.plain, holder)?
+                && !bug!(ValidatePastLocks)
+            {
+                slice.add_pair(error.locked.as_deref().map_or(0, lock_bytes), 0)?;
+                self.locks.push(*error);
+            }
         }
         Ok(())
     }

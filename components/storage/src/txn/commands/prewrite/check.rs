@@ -23,7 +23,7 @@ impl Prewrite {
     ) -> Result<Found, StorageError> {
         let start_ts = self.lock.start_ts;
         let is_pessimistic = self.lock.for_update_ts != Timestamp::ZERO;
-        let own = match cx.reader.lock_for_writer(key, start_ts)? {
+        let own = match self.lock_of(cx, key, change)? {
             Some(lock) if lock.start_ts == start_ts && !lock.is_pessimistic() => {
                 return Ok(Found::Prewritten(lock));
             }
@@ -115,7 +115,7 @@ impl Prewrite {
             Check::SinceStart(reason) if newest.ts > start_ts => {
                 Err(loser.conflict(&key.plain, newest.span(), reason).into())
             }
-            Check::SinceStart(_) => Ok(()),
+            Check::SinceStart(_) | Check::Commutes => Ok(()),
             // Check in every attempt. Otherwise an attempt after the commit would commit again
             // (tikv#11187).
             Check::Skipped => match versions.next_commit()? {

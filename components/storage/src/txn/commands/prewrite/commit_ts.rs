@@ -58,7 +58,7 @@ impl Prewrite {
         if commit_ts > exact.unwrap_or(Timestamp::MAX).min(self.max_commit_ts) {
             return None;
         }
-        cx.changes.published = Some(published);
+        cx.changes.published.push(published);
         Some(commit_ts)
     }
 }

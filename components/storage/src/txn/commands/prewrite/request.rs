@@ -8,7 +8,7 @@ use esker_rpc::proto::kvrpcpb::prewrite_request::PessimisticAction;
 use esker_rpc::proto::kvrpcpb::write_conflict::Reason;
 use esker_rpc::proto::kvrpcpb::{Mutation, Op, PrewriteRequest};
 
-use super::{Change, Check, Prewrite};
+use super::{Change, Check, Prewrite, operands};
 use crate::StorageError;
 use crate::target::Target;
 use crate::txn::key::Key;
@@ -31,14 +31,16 @@ pub(super) fn refused(why: &str) -> StorageError {
 impl Change {
     fn of(mutation: Mutation, check: Check) -> Result<Change, StorageError> {
         let (kind, must_be_new) = match Op::try_from(mutation.op) {
-            Ok(Op::Put) => (Some(LockKind::Put), false),
+            Ok(Op::Put | Op::Add | Op::Min | Op::Max) => (Some(LockKind::Put), false),
             Ok(Op::Insert) => (Some(LockKind::Put), true),
             Ok(Op::Del) => (Some(LockKind::Delete), false),
             Ok(Op::Lock) => (Some(LockKind::Lock), false),
             Ok(Op::CheckNotExists) => (None, true),
             _ => return Err(refused(&format!("operation {} cannot be prewritten", mutation.op))),
         };
-        let assertion = mutation.assertion();
+        let (assertion, operands) = (mutation.assertion(), operands::of(&mutation)?);
+        let check =
+            if operands.is_empty() || check == Check::Locked { check } else { Check::Commutes };
         let value = match kind {
             // Copy the value: a slice would keep the whole incoming message in memory.
             Some(LockKind::Put) => Bytes::copy_from_slice(&mutation.value),
@@ -48,7 +50,16 @@ impl Change {
         if value_ttl_ms.is_some() && kind != Some(LockKind::Put) {
             return Err(refused("only the value of a put can expire"));
         }
-        Ok(Change { kind, value, value_ttl_ms, must_be_new, assertion, check, locked_at: None })
+        Ok(Change {
+            kind,
+            value,
+            operands,
+            value_ttl_ms,
+            must_be_new,
+            assertion,
+            check,
+            locked_at: None,
+        })
     }
 }
 

@@ -38,6 +38,9 @@ impl Prewrite {
                 lock.for_update_ts = lock.for_update_ts.max(own.for_update_ts);
             }
             match kind {
+                LockKind::Put if !change.operands.is_empty() => {
+                    (lock.operands, lock.is_exclusive) = (change.operands, own.is_some());
+                }
                 LockKind::Put if change.value.len() > MAX_SHORT_VALUE_BYTES => {
                     cx.changes.put_long_value(key, lock.start_ts, change.value);
                 }
