@@ -30,7 +30,7 @@ MUTANTS = esker-simulator/mutants,esker-raft-simulator/mutants
 .DEFAULT_GOAL := help
 .PHONY: help prerequisites build build-measure build-release playground install package package-pgo check fmt \
     test test-long test-clients test-etcd test-apps test-backup test-monitoring test-console \
-    test-sql test-connections test-mutants sim-raft sim-cluster sim-placement bench bench-micro
+    test-sql test-connections test-mutants sim-raft sim-cluster sim-placement bench bench-micro bench-layer
 
 help: ## shows this list
 	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/make \1\t\2/p' Makefile | expand -t 24
@@ -131,3 +131,6 @@ bench: prerequisites ## measures the manual's figures, which takes hours; PARTS=
 
 bench-micro: prerequisites ## measures one store, timestamps and transactions
 	$(CARGO) bench --bench store --bench timestamps --bench txn
+
+bench-layer: prerequisites ## measures serializability, counters, functions, queues and range deletions
+	$(CARGO) bench --profile measure --workspace --bench layer -- $(ARGS)
