@@ -57,7 +57,9 @@ pub use esker_client::{
     admin::{Scattered, SplitAt, StoreInfo},
     kv::{KeyTtl, Pair, Partition, Replica, Swap},
     prefix,
-    txn::{Collected, FunctionFailure, LockWait, Resolved, Results, TxnStats},
+    txn::{
+        Collected, FunctionFailure, Isolation, LockWait, Resolved, Results, TxnSnapshot, TxnStats,
+    },
 };
 #[doc(inline)]
 pub use esker_model::{

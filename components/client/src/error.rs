@@ -124,7 +124,8 @@ pub enum ClientError {
         reason: String,
     },
 
-    /// Another transaction has written or locked the key since this one began.
+    /// Another transaction has written or locked the key since this one began. This one has read,
+    /// written or locked the key, or has scanned a range that holds it.
     #[error(
         "key {shown} was written or locked by transaction {} after this one began: run the \
          transaction again",
@@ -132,7 +133,7 @@ pub enum ClientError {
     Conflict {
         /// The contended key.
         key: Bytes,
-        /// The start timestamp of the other transaction.
+        /// The start timestamp of the other transaction, or zero if it is not known.
         other: Timestamp,
     },
 
@@ -173,6 +174,21 @@ pub enum ClientError {
     /// A key that a transaction inserts already has a value.
     #[error("key {shown} exists already: put it to replace its value", shown = show(.key))]
     AlreadyExists {
+        /// The key.
+        key: Bytes,
+    },
+
+    /// A key's value is not a decimal 64-bit integer, and a call needs one.
+    #[error("the value of key {shown} is not a decimal 64-bit integer: put one, or delete the key", shown = show(.key))]
+    NotAnInteger {
+        /// The key.
+        key: Bytes,
+    },
+
+    /// An addition would take a key's value out of the range of a 64-bit integer. The additions of
+    /// other transactions that are committing count too.
+    #[error("the value of key {shown} would overflow a 64-bit integer: add less", shown = show(.key))]
+    Overflow {
         /// The key.
         key: Bytes,
     },
@@ -337,7 +353,10 @@ impl ClientError {
             Self::TxnRefused { .. } | Self::RegionRefused { .. } => ErrorKind::Refused,
             Self::Function { failure: FunctionFailure::Unknown, .. } => ErrorKind::NotFound,
             Self::Function { .. } => ErrorKind::Refused,
-            Self::TooLarge { .. } | Self::KeyOutside { .. } => ErrorKind::InvalidInput,
+            Self::TooLarge { .. }
+            | Self::KeyOutside { .. }
+            | Self::NotAnInteger { .. }
+            | Self::Overflow { .. } => ErrorKind::InvalidInput,
             Self::Deadline { .. } | Self::PlacementUnreachable { .. } => ErrorKind::Unavailable,
             Self::NoStore { .. } | Self::NoSuchRegion { .. } => ErrorKind::NotFound,
             Self::PlacementRefused { kind, .. } => match kind {
@@ -366,6 +385,8 @@ impl ClientError {
             | Self::LockWaitTimeout { key, .. }
             | Self::RolledBack { key, .. }
             | Self::AlreadyExists { key }
+            | Self::NotAnInteger { key }
+            | Self::Overflow { key }
             | Self::TxnRefused { key, .. }
             | Self::Function { key, .. }
             | Self::KeyOutside { key, .. } => Some(key),

@@ -87,7 +87,7 @@ const MAX_ELECTION_TIME: Duration = Duration::from_secs(3);
 const MAX_IMMEDIATE_RETRIES: u32 = 2;
 
 /// The most regions to which one operation sends requests concurrently.
-const MAX_CONCURRENT_REGIONS: usize = 16;
+pub(crate) const MAX_CONCURRENT_REGIONS: usize = 16;
 
 /// A client of one cluster's keys. Cheap to clone: clones share the cache and the connections.
 ///

@@ -65,4 +65,4 @@ pub use kv::KvClient;
 pub use placement::{LocalOracle, PlacementClient, RegionInfo};
 pub use range::{IntoKeyRange, prefix};
 pub use scan::Scan;
-pub use txn::{Snapshot, Transaction, TxnClient, TxnOptions};
+pub use txn::{Isolation, Snapshot, Transaction, TxnClient, TxnOptions};

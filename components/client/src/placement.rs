@@ -85,6 +85,7 @@ struct Shared {
     leader: Arc<leader::Leader>,
     timestamps: timestamps::Oracle,
     stores: store_cache::StoreCache,
+    version: calls::KnownVersion,
     txn_clients: crate::txn::TxnClients,
 }
 
@@ -144,6 +145,7 @@ impl PlacementClient {
             leader: Arc::new(leader),
             timestamps: timestamps::Oracle::new(shared.clone()),
             stores: Default::default(),
+            version: Default::default(),
             txn_clients: Default::default(),
         });
         tokio::spawn(leader::Leader::refresh_members_loop(Arc::downgrade(&shared.leader)));

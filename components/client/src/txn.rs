@@ -1,4 +1,4 @@
-//! Transactions over any keys of a cluster, with snapshot isolation. The client is their coordinator.
+//! Transactions over any keys of a cluster, strictly serializable by default. The client is their coordinator.
 //!
 //! Reads are served from the snapshot at the transaction's start. Writes are buffered here until
 //! the commit. Requests use the routes and retries of [`KvClient`].
@@ -6,14 +6,17 @@
 //! | module | what it does |
 //! |---|---|
 //! | `transaction` | what a transaction has read, written and locked |
-//! | `buffer` | its writes, and the scans that include them |
+//! | `view`, `read_set` | the snapshot that it reads, and the keys and ranges that it has read |
+//! | `buffer`, `integer` | its writes and operands, and the scans that include them |
 //! | `run`, `escalation` | the retries of a closure, and the locks that keep it from starving |
 //! | `profile` | where a transaction's time goes |
 //! | `autocommit` | writes of one key that are whole transactions |
-//! | `snapshot`, `cursor` | reads at a timestamp, and the position of a scan among the regions |
+//! | `snapshot` | reads at a timestamp |
 //! | `functions` | counts, and calls of functions next to the data |
 //! | `pessimistic` | locks that are taken before the commit, and the heartbeat that keeps them |
 //! | `commit` | the three commit protocols, and the outcome of a failed commit |
+//! | `validate` | the check that its reads still hold at its commit |
+//! | `range_set` | sets of ranges, and requests to their regions |
 //! | `second_phase` | the commit of secondaries, shared among transactions under load |
 //! | `resolve` | the resolution of other transactions' locks |
 //! | `background` | cleanup after the caller has its result, or has gone |
@@ -33,22 +36,26 @@ mod background;
 mod buffer;
 mod clients;
 mod commit;
-mod cursor;
 mod escalation;
 mod faults;
 mod foreign;
 mod functions;
 mod gc;
 mod inspect;
+mod integer;
 mod keyspace;
 mod pessimistic;
 pub(crate) mod profile;
+mod range_set;
+mod read_set;
 mod regions;
 mod resolve;
 mod run;
 mod second_phase;
 mod snapshot;
 mod transaction;
+mod validate;
+mod view;
 mod watch;
 
 use std::sync::Arc;
@@ -58,7 +65,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use esker_model::Timestamp;
 use esker_rpc::proto::kvrpcpb::write_conflict::Reason;
-use esker_rpc::proto::kvrpcpb::{KeyError, Requester};
+use esker_rpc::proto::kvrpcpb::{KeyError, LockInfo, Requester};
 use tokio::time::Instant;
 
 use crate::error::ClientError;
@@ -74,18 +81,33 @@ pub use gc::Collected;
 pub use inspect::{Change, History, Lock, Version};
 pub use pessimistic::MAX_LOCK_LIFE;
 pub use profile::{DEFAULT_SLOW_THRESHOLD, LockWait, MAX_LOCK_WAITS, TxnStats};
+pub use read_set::{MAX_READ_SET_BYTES, MAX_READ_SET_ENTRIES};
 pub use resolve::Resolved;
 pub use run::DEFAULT_RUN_DEADLINE;
 pub use snapshot::Snapshot;
-pub use transaction::Transaction;
+pub use transaction::{Transaction, TxnSnapshot};
 
 /// The size counted for each key on top of its bytes. It bounds the number of short keys in one
 /// request.
 const KEY_OVERHEAD: usize = 128;
 
+/// Which changes by others fail a transaction's commit.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Isolation {
+    /// Changes of what it wrote or read, including new keys in a range that it scanned. Transactions
+    /// take effect as if each ran alone, at one moment between its start and its end.
+    #[default]
+    Serializable,
+    /// Only changes of what it wrote or locked. Two transactions may each read a key that the other
+    /// writes, and both commit: that is *write skew*.
+    Snapshot,
+}
+
 /// How a transaction locks and commits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TxnOptions {
+    /// Whether the commit validates the transaction's reads. Serializable by default.
+    pub isolation: Isolation,
     /// Whether a key is locked when it is written, and not only at the commit. Transactions that
     /// want the same key then wait for each other instead of failing. Off by default.
     pub pessimistic: bool,
@@ -96,7 +118,8 @@ pub struct TxnOptions {
     pub one_phase: bool,
     /// Whether an async or one-phase commit skips the fresh timestamp, which saves a request to
     /// placement. The commit is still ordered after every commit that ended before the transaction
-    /// *began*. But a snapshot taken while the transaction ran may contain it. Off by default.
+    /// *began*. But a snapshot taken while the transaction ran may contain it. It has no effect
+    /// on a commit that has reads to validate. Off by default.
     pub causal: bool,
     /// How long locks outlive this client's last heartbeat. Other transactions wait this long for a
     /// client that has died. 3 s by default.
@@ -109,6 +132,7 @@ pub struct TxnOptions {
 impl Default for TxnOptions {
     fn default() -> Self {
         TxnOptions {
+            isolation: Isolation::Serializable,
             pessimistic: false,
             async_commit: true,
             one_phase: true,
@@ -299,6 +323,11 @@ fn failure(call: &'static str, key: &[u8], error: KeyError) -> ClientError {
         KeyError { deadlock: Some(deadlock), .. } => {
             ClientError::Deadlock { key: deadlock.lock_key, other: Timestamp(deadlock.lock_ts) }
         }
+        KeyError { not_an_integer: Some(at), .. } => ClientError::NotAnInteger { key: at.key },
+        KeyError { overflow: Some(at), .. } => ClientError::Overflow { key: at.key },
+        KeyError { commit_ts_unavailable: Some(_), .. } => {
+            rolled_back(key, "a reader has passed its versionstamps")
+        }
         KeyError { txn_lock_not_found: Some(lost), .. } => rolled_back(&lost.key, EXPIRED),
         KeyError { retryable, .. } if !retryable.is_empty() => rolled_back(key, &retryable),
         KeyError { is_rolled_back: true, .. } => rolled_back(key, EXPIRED),
@@ -316,6 +345,19 @@ fn is_rollback_of_release_0_2(abort: &str) -> bool {
     let after_start_ts = abort.strip_prefix("transaction ").and_then(|rest| rest.split_once(' '));
     abort.starts_with("PessimisticLockNotFound")
         || after_start_ts.is_some_and(|(_, rest)| rest.starts_with("is rolled back"))
+}
+
+/// The locks among a response's errors. Any other error is a failure.
+fn locks_of(
+    call: &'static str,
+    key: &[u8],
+    errors: Vec<KeyError>,
+) -> Result<Vec<LockInfo>, ClientError> {
+    let lock = |mut error: KeyError| match error.locked.take() {
+        Some(lock) => Ok(*lock),
+        None => Err(failure(call, key, error)),
+    };
+    errors.into_iter().map(lock).collect()
 }
 
 /// A time in whole milliseconds, as the protocol counts it.

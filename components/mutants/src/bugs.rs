@@ -228,6 +228,16 @@ bugs! {
     ResolvePastLocks,
     /// A watch that subscribes again does not catch up on what it has missed.
     ResumeWatchWithoutScan,
+    /// A client leaves the ranges that a transaction has scanned out of its read set.
+    OmitRangesFromReadSet,
+    /// A client validates its reads, and then lets the stores choose a later commit timestamp.
+    CommitAboveValidation,
+    /// A client commits in two phases without validating its reads.
+    CommitInTwoPhasesWithoutValidation,
+    /// A client's validation passes the lock of a transaction that has committed since its snapshot.
+    ValidatePastCommittedLocks,
+    /// A client commits versionstamped keys whose timestamp passed before they were locked.
+    KeepOvertakenStamps,
     /// An export passes over locks, and so misses commits whose second phase is not done.
     ExportPastLocks,
     /// A split leaves a range lock or a range tombstone in the region of its first key.

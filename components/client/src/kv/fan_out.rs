@@ -55,12 +55,23 @@ impl KvClient {
 
     /// Sends items to the regions that their keys belong to, several regions at a time, until all
     /// have completed. Items that a region refuses because it has changed are partitioned again.
-    pub(crate) async fn fan_out<T: Clone + Send, R: RegionRequest>(
+    pub(crate) fn fan_out<T: Clone + Send, R: RegionRequest>(
+        &self,
+        items: Vec<T>,
+        key: fn(&T) -> &Bytes,
+        size: impl Fn(&T) -> usize + Copy,
+        make: impl Fn(Vec<T>) -> R,
+    ) -> impl Future<Output = FanOut<T, R::Response>> {
+        self.fan_out_routed(items, key, size, move |_: &Route, items| make(items))
+    }
+
+    /// Like [`fan_out`](Self::fan_out), for requests that depend on their region.
+    pub(crate) async fn fan_out_routed<T: Clone + Send, R: RegionRequest>(
         &self,
         mut left: Vec<T>,
         key: fn(&T) -> &Bytes,
         size: impl Fn(&T) -> usize + Copy,
-        make: impl Fn(Vec<T>) -> R,
+        make: impl Fn(&Route, Vec<T>) -> R,
     ) -> FanOut<T, R::Response> {
         let mut done = FanOut { completed: Vec::new(), lost: Vec::new(), error: None };
         left.sort_by(|a, b| key(a).cmp(key(b)));
@@ -89,7 +100,7 @@ impl KvClient {
                         return (part, None);
                     }
                     let first = key(&part.items[0]);
-                    let request = Box::new(make(part.items.clone()));
+                    let request = Box::new(make(&route, part.items.clone()));
                     let write_state = &mut part.write_state;
                     let response = self.attempt(&route, first, request, timeout, write_state).await;
                     (part, Some(response))

@@ -121,6 +121,7 @@ mod version;
 pub use gc::GcStatus;
 pub use time::ClusterClock;
 pub use version::ClusterVersionStatus;
+pub(super) use version::KnownVersion;
 
 impl PlacementClient {
     /// Allocates `count` consecutive ids, from 1 to 65,536, that no other caller gets. Regions,

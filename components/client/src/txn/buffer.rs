@@ -1,157 +1,173 @@
-//! A transaction's buffer: its writes and its locked reads, and scans that merge them with a
-//! snapshot.
+//! A transaction's buffer: its writes and its locked reads.
 //!
-//! A scan's cost is proportional to its result, however much is buffered. It walks an index of the
-//! buffered values that leaves out deletions. It also remembers runs of stored rows that the buffer
-//! hides, and skips them the next time. So a loop that deletes the first row and scans again takes
-//! linear time.
+//! Its maps are persistent, so a scan takes a copy in constant time, and the transaction can go on
+//! writing meanwhile.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Bound::{Excluded, Included, Unbounded};
+mod overlay;
+
+use std::ops::Bound::{self, Excluded, Included, Unbounded};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use esker_model::KeyRange;
+use esker_model::operand::Operand;
+use esker_rpc::proto::kvrpcpb::{Mutation, Op};
 use parking_lot::Mutex;
+use rpds::{RedBlackTreeMapSync, RedBlackTreeSetSync};
 
-use super::Snapshot;
-use super::cursor::ScanCursor;
-use crate::error::ClientError;
-use crate::kv::{MAX_SCAN_PAGE, Pair, after};
+use super::integer;
+use super::range_set::RangeSet;
 
-/// What a transaction does to one key.
-#[derive(Default)]
-pub(super) struct Entry {
-    /// The value that the transaction reads for the key. `None` means the snapshot's value.
-    pub(super) value: Option<Option<Bytes>>,
-    /// Whether that value is written. Otherwise the key is only locked.
-    pub(super) is_written: bool,
-    /// Whether the commit has yet to check that the key had no value.
-    pub(super) must_be_new: bool,
+pub(super) use overlay::Overlay;
+
+/// What a transaction's reads of a key return.
+pub(super) enum Value<'a> {
+    /// The snapshot's value.
+    Stored,
+    /// The snapshot's value, changed by operands.
+    Operands(&'a [Operand]),
+    /// This value, or none.
+    Known(Option<Bytes>),
 }
 
-#[derive(Default)]
+/// What a transaction does to one key. Without a write or an operand, it only locks the key.
+#[derive(Clone, Default)]
+pub(super) struct Entry {
+    /// The value that the transaction reads, after its operands. `None` if it depends on the snapshot.
+    value: Option<Option<Bytes>>,
+    /// Whether that value is written. Then there are no operands.
+    is_written: bool,
+    pub(super) operands: Vec<Operand>,
+    /// Whether the commit has yet to check that the key had no value.
+    pub(super) must_be_new: bool,
+    /// The time to live of the written value.
+    pub(super) ttl_ms: Option<u64>,
+    /// Set if the key is a placeholder for a versionstamped one.
+    pub(super) stamp: Option<Placeholder>,
+}
+
+/// The parts of a versionstamped key that are known before the commit.
+#[derive(Clone, Copy)]
+pub(super) struct Placeholder {
+    pub(super) prefix_bytes: u32,
+    /// The number of versionstamped keys that the transaction wrote before it.
+    pub(super) index: u32,
+}
+
+impl Entry {
+    /// Whether its mutation conflicts with another transaction's change of the key.
+    pub(super) fn is_exclusive(&self) -> bool {
+        self.operands.is_empty()
+    }
+
+    pub(super) fn is_deleted(&self) -> bool {
+        self.value == Some(None)
+    }
+
+    pub(super) fn mutation(&self, key: Bytes) -> Mutation {
+        if let [first, later @ ..] = &self.operands[..] {
+            return integer::mutation(key, *first, later);
+        }
+        let (op, value) = match self.value.clone().flatten() {
+            _ if !self.is_written => (Op::Lock, Bytes::new()),
+            Some(value) if self.must_be_new => (Op::Insert, value),
+            Some(value) => (Op::Put, value),
+            None => (Op::Del, Bytes::new()),
+        };
+        let ttl_ms = self.ttl_ms.unwrap_or(0);
+        Mutation { op: op.into(), key, value, ttl_ms, ..Default::default() }
+    }
+}
+
+#[derive(Clone, Default)]
 pub(super) struct Buffer {
-    entries: BTreeMap<Bytes, Entry>,
-    /// The keys whose entry has a value, and not a deletion.
-    present: BTreeSet<Bytes>,
-    /// The first and the last key of runs of stored rows that entries hide. Runs do not overlap, and
-    /// each begins at an entry. They stay true, because the snapshot is fixed and no entry is removed.
-    hidden: Mutex<BTreeMap<Bytes, Bytes>>,
+    entries: RedBlackTreeMapSync<Bytes, Entry>,
+    /// The keys whose entry has a value or an operand.
+    present: RedBlackTreeSetSync<Bytes>,
+    /// The deleted ranges. An entry that has a value in one was written after the deletion.
+    deleted: RangeSet,
+    /// Ranges in which the buffer hides every stored row: the deleted ones, and those that scans have
+    /// found. They stay true, because the snapshot is fixed and a known value stays known.
+    hidden: Arc<Mutex<RangeSet>>,
 }
 
 impl Buffer {
-    /// The buffered value of a key, or `None` if reads use the snapshot.
-    pub(super) fn value(&self, key: &[u8]) -> Option<&Option<Bytes>> {
-        self.entries.get(key)?.value.as_ref()
+    pub(super) fn value(&self, key: &[u8]) -> Value<'_> {
+        match self.entries.get(key) {
+            Some(Entry { value: Some(value), .. }) => Value::Known(value.clone()),
+            Some(entry) if !entry.operands.is_empty() => Value::Operands(&entry.operands),
+            _ if self.deleted.contains(key) => Value::Known(None),
+            _ => Value::Stored,
+        }
+    }
+
+    /// Whether the transaction has replaced or deleted the key's stored value.
+    pub(super) fn has_written(&self, key: &[u8]) -> bool {
+        self.get(key).is_some_and(|entry| entry.is_written) || self.deleted.contains(key)
+    }
+
+    pub(super) fn get(&self, key: &[u8]) -> Option<&Entry> {
+        self.entries.get(key)
     }
 
     /// A key's entry. A new one only locks the key.
-    pub(super) fn entry(&mut self, key: Bytes) -> &mut Entry {
-        self.entries.entry(key).or_default()
+    pub(super) fn entry(&mut self, key: &Bytes) -> &mut Entry {
+        if !self.entries.contains_key(key) {
+            self.entries.insert_mut(key.clone(), Entry::default());
+        }
+        self.entries.get_mut(key).expect("the entry exists")
     }
 
     /// Sets what reads of a key return.
-    pub(super) fn set(&mut self, key: Bytes, value: Option<Bytes>) -> &mut Entry {
+    pub(super) fn set(&mut self, key: &Bytes, value: Option<Bytes>) -> &mut Entry {
         if value.is_some() {
-            self.present.insert(key.clone());
+            self.present.insert_mut(key.clone());
         } else {
-            self.present.remove(&key);
+            self.present.remove_mut(key);
         }
         let entry = self.entry(key);
         entry.value = Some(value);
         entry
     }
 
-    pub(super) fn into_entries(self) -> BTreeMap<Bytes, Entry> {
-        self.entries
+    /// Replaces the operands of a key that is not written.
+    pub(super) fn set_operands(&mut self, key: &Bytes, operands: Vec<Operand>) {
+        self.present.insert_mut(key.clone());
+        self.entry(key).operands = operands;
     }
 
-    /// A scan of the snapshot with the buffer on top. All calls must name the same snapshot.
-    pub(super) async fn scan(
-        &self,
-        snapshot: &Snapshot,
-        mut scan: ScanCursor,
-        limit: u32,
-    ) -> Result<Vec<Pair>, ClientError> {
-        let reverse = scan.reverse;
-        let own = self.first_pairs(&scan, limit as usize);
-        // If the buffered pairs already fill the result, stored rows beyond them are not needed.
-        if let Some((last, _)) = own.last().filter(|_| own.len() == limit as usize) {
-            scan.end = if reverse { last.clone() } else { after(last) };
-        }
-        let mut pairs = self.visible_rows(snapshot, scan, limit).await?;
-        if !own.is_empty() {
-            pairs.extend(own);
-            pairs.sort_by(|a, b| if reverse { b.0.cmp(&a.0) } else { a.0.cmp(&b.0) });
-        }
-        pairs.truncate(limit as usize);
-        Ok(pairs)
+    /// Writes a value that does not expire, or a deletion.
+    pub(super) fn write(&mut self, key: &Bytes, value: Option<Bytes>) -> &mut Entry {
+        let entry = self.set(key, value);
+        (entry.is_written, entry.ttl_ms, entry.operands) = (true, None, Vec::new());
+        entry
     }
 
-    /// The first buffered pairs of a scan, in its order.
-    fn first_pairs(&self, scan: &ScanCursor, limit: usize) -> Vec<Pair> {
-        let ScanCursor { cursor, end, .. } = scan;
-        let pair = |key: &Bytes| Some((key.clone(), self.value(key)?.clone()?));
-        if scan.reverse {
-            let top = if cursor.is_empty() { Unbounded } else { Excluded(cursor) };
-            let keys = self.present.range::<Bytes, _>((Unbounded, top)).rev();
-            keys.take_while(|key| *key >= end).take(limit).filter_map(pair).collect()
-        } else {
-            let keys = self.present.range::<Bytes, _>((Included(cursor), Unbounded));
-            keys.take_while(|key| end.is_empty() || *key < end)
-                .take(limit)
-                .filter_map(pair)
-                .collect()
+    /// The entries in the range become deletions. They keep their checks for conflicts, on which
+    /// earlier reads rely.
+    pub(super) fn delete_range(&mut self, range: KeyRange) {
+        let keys: Vec<Bytes> = self.present_in(&range).cloned().collect();
+        for key in keys {
+            self.write(&key, None);
         }
+        self.hidden.lock().insert(range.clone());
+        self.deleted.insert(range);
     }
 
-    /// The first stored rows of a scan that no entry hides: at least `limit`, unless the range ends.
-    async fn visible_rows(
-        &self,
-        snapshot: &Snapshot,
-        mut scan: ScanCursor,
-        limit: u32,
-    ) -> Result<Vec<Pair>, ClientError> {
-        let (mut visible, mut wanted) = (Vec::new(), limit);
-        // The lowest and the highest of the hidden rows since the last visible one.
-        let mut run: Option<(Bytes, Bytes)> = None;
-        loop {
-            let rows = snapshot.scan_with(&mut scan, wanted).await?;
-            let is_last = rows.len() < wanted as usize;
-            for (key, value) in rows {
-                if self.value(&key).is_none() {
-                    if let Some(run) = run.take() {
-                        self.record_hidden(run);
-                    }
-                    visible.push((key, value));
-                } else {
-                    let (low, high) = run.unwrap_or_else(|| (key.clone(), key.clone()));
-                    run = Some((low.min(key.clone()), high.max(key)));
-                }
-            }
-            run = run.map(|run| self.record_hidden(run));
-            if is_last || visible.len() >= limit as usize {
-                return Ok(visible);
-            }
-            if let Some((low, high)) = &run {
-                scan.pass_key(if scan.reverse { low } else { high });
-            }
-            // Doubling crosses a long run that is not known yet in few requests.
-            let missing = limit - visible.len() as u32;
-            wanted = wanted.saturating_mul(2).min(MAX_SCAN_PAGE).max(missing);
-        }
+    pub(super) fn deleted(&self) -> &RangeSet {
+        &self.deleted
     }
 
-    /// Records a run of hidden rows. Returns it, merged with the known runs that it overlaps.
-    fn record_hidden(&self, (mut low, mut high): (Bytes, Bytes)) -> (Bytes, Bytes) {
-        let mut hidden = self.hidden.lock();
-        while let Some((first, last)) = hidden.range::<Bytes, _>(..=&high).next_back()
-            && *last >= low
-        {
-            let (first, last) = (first.clone(), last.clone());
-            hidden.remove(&first);
-            (low, high) = (low.min(first), high.max(last));
-        }
-        hidden.insert(low.clone(), high.clone());
-        (low, high)
+    /// In key order.
+    pub(super) fn entries(&self) -> impl Iterator<Item = (&Bytes, &Entry)> {
+        self.entries.iter()
     }
+
+    fn present_in<'a>(&'a self, range: &'a KeyRange) -> impl DoubleEndedIterator<Item = &'a Bytes> {
+        self.present.range::<Bytes, _>(bounds(range))
+    }
+}
+
+fn bounds(range: &KeyRange) -> (Bound<&Bytes>, Bound<&Bytes>) {
+    (Included(range.start()), range.end().map_or(Unbounded, Excluded))
 }

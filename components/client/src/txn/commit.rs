@@ -8,6 +8,18 @@
 //!
 //! The other locks become versions in the background.
 //!
+//! A transaction's reads must be [validated](super::validate) at its commit timestamp. An async commit
+//! is committed once its last lock is written, so that cannot wait until after the prewrite.
+//!
+//! | reads to validate | the commit |
+//! |---|---|
+//! | none | is as above |
+//! | in the region of the writes | is one request, in which the store validates |
+//! | elsewhere | first validates at a fresh timestamp, and then asks for exactly that timestamp in one phase or async |
+//! | of a large transaction, or if that timestamp is not granted | has two phases, and validates between them |
+//!
+//! Range deletions and versionstamped keys commit in one phase or in two, and never async.
+//!
 //! A lost request may be applied at any time. If lost requests could still fulfil the condition in
 //! the last column, the outcome is unknown and nothing is rolled back (tidb#20976). It becomes
 //! known if a store returns an error that every attempt would meet, such as a newer version.
@@ -17,23 +29,29 @@
 //! A commit that is dropped, or whose outcome stays unknown, is settled in the background. Its locks
 //! would otherwise block readers until they expire.
 
+mod prewrite;
+mod primary;
+mod stamps;
+
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::AtomicBool;
+use std::time::Duration;
 
 use bytes::Bytes;
-use esker_model::{Timestamp, memcomparable};
-use esker_rpc::proto::kvrpcpb::prewrite_request::{ForUpdateTsConstraint, PessimisticAction};
-use esker_rpc::proto::kvrpcpb::{
-    CommitRequest, CommitRole, Context, LockInfo, Mutation, Op, PrewriteRequest, PrewriteResponse,
-};
+use esker_model::{Feature, KeyRange, Timestamp};
+use esker_mutants::bug;
+use esker_rpc::proto::kvrpcpb::{CommitRequest, Mutation, PrewriteRequest};
 use tokio::time::Instant;
 
-use super::buffer::Entry;
 use super::pessimistic::Locks;
-use super::resolve::{LockWaiter, Purpose, TxnStatus, is_pessimistic};
-use super::{TxnClient, TxnOptions, failure, key_size, lock_ttl};
-use crate::error::{ClientError, waited_since};
-use crate::kv::{At, FanOut, RegionRequest, Route, WriteState, unknown};
+use super::range_set::{MAX_REQUEST_RANGES, RangeSet};
+use super::read_set::Reads;
+use super::validate::Validation;
+use super::{TxnClient, TxnOptions, key_size};
+use crate::error::{ClientError, ErrorKind};
+use crate::kv::{RegionRequest, unknown};
+
+pub(super) use stamps::{Stamped, anchor, placeholder_key};
 
 /// The most keys in an async commit. The primary's lock lists them, and resolving it reads them
 /// all.
@@ -41,25 +59,61 @@ pub const MAX_ASYNC_KEYS: usize = 256;
 /// The largest total size of those keys.
 pub const MAX_ASYNC_KEY_BYTES: usize = 4 << 10;
 
-/// The most keys that are committed in one request with the primary. They must fit in one log
-/// entry, which holds 200 keys. Otherwise the primary could commit although the request reports an
-/// error for a later key.
-const MAX_KEYS_WITH_PRIMARY: usize = 128;
+/// During an upgrade, commits ask for the cluster version at most this often.
+const MAX_VERSION_AGE: Duration = Duration::from_secs(1);
+
+/// What a transaction commits.
+pub(super) struct Work {
+    /// At least one, and one for each key.
+    pub(super) mutations: Vec<Mutation>,
+    pub(super) stamped: Vec<Stamped>,
+    pub(super) deleted: Vec<KeyRange>,
+    /// The ranges on which the transaction may hold pessimistic locks.
+    pub(super) locked: RangeSet,
+    /// `None` if there is nothing to validate.
+    pub(super) reads: Option<Reads>,
+}
+
+/// How the prewrites may commit the transaction.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Protocol {
+    /// In one phase if one request has all keys, and otherwise async if the transaction is small.
+    ByKeys,
+    /// In one phase, by a request that also has the ranges, the stamps and any unvalidated reads.
+    OneRegion,
+    /// Not at all.
+    TwoPhases,
+}
 
 pub(super) struct Commit<'a> {
     client: &'a TxnClient,
     start: Timestamp,
     options: TxnOptions,
     began: Instant,
+    /// `None` unless the transaction holds a pessimistic lock.
     locks: Option<&'a Locks>,
-    /// In key order, and at least one.
+    /// The first `unstamped` are in key order. The versionstamped keys follow once they have a stamp.
     mutations: Vec<Mutation>,
+    unstamped: usize,
+    stamped: Vec<Stamped>,
+    deleted: Vec<KeyRange>,
+    locked: RangeSet,
+    reads: Option<Reads>,
     primary: Bytes,
+    protocol: Protocol,
     is_async: bool,
+    /// The least commit timestamp.
+    least: Timestamp,
+    /// The only timestamp at which the prewrites may commit the transaction.
+    exact: Option<Timestamp>,
+    /// Whether the reads are validated at `exact`.
+    is_validated: bool,
+    /// Whether readers cannot push the primary's lock.
+    is_pinned: bool,
     /// Whether a request has asked for a commit in one phase.
     tried_one_phase: AtomicBool,
     /// Whether locks may have been written for which no background task is responsible yet.
-    is_unfinished: AtomicBool,
+    is_unfinished: bool,
 }
 
 /// What is known of the prewrites so far.
@@ -79,6 +133,10 @@ struct Progress {
     commit: Timestamp,
     /// Whether a store has committed all keys.
     is_done: bool,
+    /// Whether the deleted ranges may have pessimistic locks.
+    is_fenced: bool,
+    /// Whether a store has refused the timestamp of the versionstamped keys, and written nothing.
+    is_stamp_refused: bool,
 }
 
 /// The size that a key adds to a prewrite.
@@ -118,62 +176,68 @@ impl<'a> Commit<'a> {
         start: Timestamp,
         options: TxnOptions,
         began: Instant,
-        entries: BTreeMap<Bytes, Entry>,
+        work: Work,
         locks: Option<&'a Locks>,
     ) -> Self {
-        let is_async = options.async_commit
-            && entries.len() <= MAX_ASYNC_KEYS
-            && entries.keys().map(Bytes::len).sum::<usize>() <= MAX_ASYNC_KEY_BYTES;
-        let mutation = |(key, entry): (Bytes, Entry)| {
-            let (op, value) = match entry.value.flatten() {
-                _ if !entry.is_written => (Op::Lock, Bytes::new()),
-                Some(value) if entry.must_be_new => (Op::Insert, value),
-                Some(value) => (Op::Put, value),
-                None => (Op::Del, Bytes::new()),
-            };
-            Mutation { op: op.into(), key, value, ..Default::default() }
-        };
-        let mutations: Vec<Mutation> = entries.into_iter().map(mutation).collect();
+        let Work { mut mutations, stamped, deleted, locked, reads } = work;
+        mutations.sort_by(|a, b| a.key.cmp(&b.key));
         assert!(!mutations.is_empty(), "a commit has at least one mutation");
-        debug_assert!(mutations.is_sorted_by(|a, b| a.key < b.key), "mutations are in key order");
+        let is_async = options.async_commit
+            && stamped.is_empty()
+            && deleted.is_empty()
+            && mutations.len() <= MAX_ASYNC_KEYS
+            && mutations.iter().map(|it| it.key.len()).sum::<usize>() <= MAX_ASYNC_KEY_BYTES;
         let primary = locks.and_then(|locks| locks.primary.as_ref());
-        let primary = primary.unwrap_or(&mutations[0].key).clone();
-        let tried_one_phase = AtomicBool::new(false);
         Commit {
             client,
             start,
             options,
             began,
             locks,
+            primary: primary.unwrap_or(&mutations[0].key).clone(),
+            unstamped: mutations.len(),
             mutations,
-            primary,
+            is_pinned: !stamped.is_empty(),
+            stamped,
+            deleted,
+            is_unfinished: !locked.is_empty(),
+            locked,
+            reads,
+            protocol: Protocol::ByKeys,
             is_async,
-            tried_one_phase,
-            is_unfinished: AtomicBool::new(false),
+            least: start.next(),
+            exact: None,
+            is_validated: false,
+            tried_one_phase: AtomicBool::new(false),
         }
     }
 
-    pub(super) async fn run(self) -> Result<Timestamp, ClientError> {
-        // A pessimistic transaction has its heartbeat already.
-        if self.locks.is_some() {
-            return self.decide().await;
-        }
-        let (primary, ttl) = (self.primary.clone(), self.options.lock_ttl);
-        tokio::select! {
-            biased;
-            ended = self.decide() => ended,
-            never = self.client.keep_alive(primary, self.start, ttl) => match never {},
-        }
+    pub(super) async fn run(mut self) -> Result<Timestamp, ClientError> {
+        let (client, primary, start) = (self.client, self.primary.clone(), self.start);
+        // A transaction that holds locks has its heartbeat already.
+        let (needs_heartbeat, ttl) = (self.locks.is_none(), self.options.lock_ttl);
+        let protocol = std::pin::pin!(async {
+            tokio::select! {
+                biased;
+                ended = self.decide() => ended,
+                never = client.keep_alive(primary.clone(), start, ttl), if needs_heartbeat => {
+                    match never {}
+                }
+            }
+        });
+        client.with_commit_fault(&primary, protocol).await
     }
 
-    async fn decide(&self) -> Result<Timestamp, ClientError> {
+    async fn decide(&mut self) -> Result<Timestamp, ClientError> {
         let (mut progress, started) = (Progress::default(), Instant::now());
-        if let Err(error) = self.prewrite(&mut progress).await {
+        if let Err(error) = self.prewrite_all(&mut progress).await {
             if self.may_commit(&progress) {
                 let key = progress.ambiguous.first().unwrap_or(&self.primary).clone();
                 // Most other errors mean that a store does not respond, and the caller has already
                 // waited long enough.
-                let settled = if error.is_retryable() {
+                let has_response = error.is_retryable()
+                    || matches!(error.kind(), ErrorKind::AlreadyExists | ErrorKind::InvalidInput);
+                let settled = if has_response {
                     Box::pin(self.client.resolve_outcome(self.start, key)).await.ok()
                 } else {
                     None
@@ -186,13 +250,7 @@ impl<'a> Commit<'a> {
             }
             return Err(Box::pin(self.roll_back(progress, error)).await);
         }
-        if progress.is_done {
-            self.is_unfinished.store(false, Ordering::Relaxed);
-            return Ok(progress.commit);
-        }
-        // Without async commit, a store returns a timestamp only if a lost one-phase request has
-        // already committed the transaction.
-        let is_decided = !progress.has_two_phases && (self.is_async || progress.may_be_done);
+        let is_decided = self.is_decided(&progress);
         let commit = if is_decided {
             progress.commit
         } else {
@@ -202,12 +260,185 @@ impl<'a> Commit<'a> {
                 Err(error) => return Err(Box::pin(self.roll_back(progress, error)).await),
             }
         };
-        self.is_unfinished.store(false, Ordering::Relaxed);
-        if !progress.written.is_empty() {
+        self.is_unfinished = false;
+        let ending_ranges = (!self.locked.is_empty() || progress.is_fenced).then(|| {
+            let (start, ranges) = (self.start, self.ranges());
+            self.client.finish(start, None, |client| async move {
+                client.end_ranges(start, commit, &ranges).await
+            })
+        });
+        if !progress.is_done && !progress.written.is_empty() {
             let request = self.second_phase(commit, is_decided);
             self.client.commit_secondaries(request, progress.written, started.elapsed()).await;
         }
+        // A reader cannot read through the lock of a deletion, as it can through that of a key.
+        if let Some(task) = ending_ranges.filter(|_| !is_decided && !self.deleted.is_empty()) {
+            // The transaction has committed, even if this fails.
+            let _ = Box::pin(self.client.join(task)).await;
+        }
         Ok(commit)
+    }
+
+    /// Whether the prewrites, which have all succeeded, have committed the transaction. Without async
+    /// commit, a store returns a timestamp only for a commit in one phase, perhaps by a lost request.
+    fn is_decided(&self, progress: &Progress) -> bool {
+        progress.is_done || !progress.has_two_phases && (self.is_async || progress.may_be_done)
+    }
+
+    /// Prewrites everything, unless that commits the transaction on the way.
+    async fn prewrite_all(&mut self, progress: &mut Progress) -> Result<(), ClientError> {
+        if self.reads.is_none() && self.stamped.is_empty() && self.deleted.is_empty() {
+            self.choose_least().await?;
+        } else {
+            Box::pin(self.choose_protocol()).await?;
+        }
+        self.is_unfinished = true;
+        // A pessimistic transaction has locked its ranges already.
+        progress.is_fenced = self.locks.is_some() && !self.deleted.is_empty();
+        if self.protocol == Protocol::TwoPhases && !self.deleted.is_empty() && !progress.is_fenced {
+            Box::pin(self.fence(progress)).await?;
+        }
+        let began = Instant::now();
+        if self.protocol == Protocol::OneRegion && !self.stamped.is_empty() {
+            Box::pin(self.prewrite_with_stamps(progress)).await?;
+        } else {
+            self.prewrite(self.mutations.clone(), progress).await?;
+        }
+        if self.is_decided(progress) {
+            return Ok(());
+        }
+        let took = began.elapsed();
+        self.protocol = Protocol::TwoPhases;
+        if !self.deleted.is_empty() {
+            if !progress.is_fenced {
+                Box::pin(self.fence(progress)).await?;
+            }
+            Box::pin(self.prewrite_ranges()).await?;
+        }
+        if !self.stamped.is_empty() {
+            Box::pin(self.prewrite_stamps(progress, took)).await?;
+        }
+        Ok(())
+    }
+
+    /// Chooses the least commit timestamp, for stores that may choose any above it.
+    async fn choose_least(&mut self) -> Result<(), ClientError> {
+        // A store knows only the reads that it has served. A fresh timestamp also keeps the commit
+        // out of snapshots that were taken before this call and are read later.
+        let stores_choose =
+            self.protocol != Protocol::TwoPhases && (self.is_async || self.options.one_phase);
+        // A key may be locked as of a commit timestamp that placement has not issued yet. A commit
+        // above that would be invisible to the transaction that starts at it.
+        let asks = !self.options.causal || self.for_update() > self.start;
+        let after = if stores_choose && asks { self.client.timestamp().await? } else { self.start };
+        self.least = after.max(self.for_update()).next();
+        Ok(())
+    }
+
+    /// Chooses the protocol of a transaction that has more than writes of keys, and validates its
+    /// reads if that comes first.
+    async fn choose_protocol(&mut self) -> Result<(), ClientError> {
+        let kv = &self.client.kv;
+        if self.reads.is_some() && !self.stores_validate() {
+            Box::pin(kv.call_placement(kv.placement().refresh_features(MAX_VERSION_AGE))).await?;
+        }
+        let region = self.region_of_writes().await?;
+        let has_reads = |held: &KeyRange| self.reads.as_ref().is_none_or(|it| it.fit_into(held));
+        let has_all = region.as_ref().is_some_and(has_reads);
+        self.protocol = match region {
+            _ if self.reads.is_some() && !self.stores_validate() => Protocol::TwoPhases,
+            _ if has_all => Protocol::OneRegion,
+            _ if !self.stamped.is_empty() => Protocol::TwoPhases,
+            Some(_) if !self.deleted.is_empty() => Protocol::OneRegion,
+            None if !self.is_async => Protocol::TwoPhases,
+            _ => Protocol::ByKeys,
+        };
+        self.is_async &= self.protocol == Protocol::ByKeys;
+        if self.protocol == Protocol::OneRegion && !self.stamped.is_empty() {
+            return Ok(());
+        }
+        if self.protocol == Protocol::TwoPhases || self.reads.is_none() {
+            return self.choose_least().await;
+        }
+        let commit = self.fresh_timestamp().await?;
+        (self.least, self.exact) = (commit, Some(commit));
+        if !has_all {
+            self.validate(commit, false).await?;
+            self.is_validated = true;
+            if bug!(CommitAboveValidation) {
+                self.exact = None;
+            }
+        }
+        Ok(())
+    }
+
+    /// The keys of the region that can take all writes in one request, if there is one.
+    async fn region_of_writes(&self) -> Result<Option<KeyRange>, ClientError> {
+        if !self.options.one_phase || self.deleted.len() > MAX_REQUEST_RANGES {
+            return Ok(None);
+        }
+        let stamped = self.stamp(self.start);
+        let writes = || self.mutations.iter().chain(&stamped);
+        let size = |it: &Mutation| prewrite_size(&it.key, it.value.len(), &self.primary);
+        if writes().map(size).sum::<usize>() > PrewriteRequest::MAX_BYTES {
+            return Ok(None);
+        }
+        let route = self.client.kv.locate::<PrewriteRequest>(&self.primary).await?;
+        Ok(self.client.kv.keys_in::<PrewriteRequest>(&route).filter(|held| {
+            writes().all(|mutation| held.contains(&mutation.key))
+                && self.deleted.iter().all(|range| held.contains_range(range))
+        }))
+    }
+
+    fn stores_validate(&self) -> bool {
+        self.client.kv.placement().features().allows(Feature::ReadValidation)
+    }
+
+    async fn validate(&self, commit: Timestamp, is_prewritten: bool) -> Result<(), ClientError> {
+        let Some(reads) = &self.reads else { return Ok(()) };
+        let Commit { client, start, ref primary, .. } = *self;
+        let lock_wait = self.options.lock_wait;
+        let validation =
+            Validation { client, reads, start, primary, commit, is_prewritten, lock_wait };
+        if self.stores_validate() {
+            validation.run().await
+        } else {
+            Box::pin(validation.compare()).await
+        }
+    }
+
+    /// The newest timestamp as of which a key was locked.
+    fn for_update(&self) -> Timestamp {
+        self.locks.map_or(self.start, |locks| locks.for_update)
+    }
+
+    /// A timestamp from placement that is above every commit that the transaction has seen.
+    async fn fresh_timestamp(&self) -> Result<Timestamp, ClientError> {
+        let now = self.client.timestamp().await?;
+        if now > self.for_update() {
+            return Ok(now);
+        }
+        Box::pin(self.wait_for(self.for_update())).await?;
+        self.client.timestamp().await
+    }
+
+    /// Waits until placement has reached a timestamp.
+    async fn wait_for(&self, at: Timestamp) -> Result<(), ClientError> {
+        if self.client.commit_wait(at.next()).await? {
+            return Ok(());
+        }
+        Err(self.gave_up("placement has not reached its commit timestamp"))
+    }
+
+    fn gave_up(&self, reason: &str) -> ClientError {
+        ClientError::RolledBack { key: self.primary.clone(), reason: reason.to_owned() }
+    }
+
+    /// The ranges on which the transaction may have locks of any kind.
+    fn ranges(&self) -> Vec<KeyRange> {
+        let mut ranges = self.locked.clone();
+        self.deleted.iter().for_each(|range| ranges.insert(range.clone()));
+        ranges.to_vec()
     }
 
     /// Whether the transaction may commit without another request of this client.
@@ -216,157 +447,6 @@ impl<'a> Commit<'a> {
             progress.written.len() + progress.ambiguous.len() == self.mutations.len();
         let by_its_locks = self.is_async && may_be_whole && !progress.has_two_phases;
         !progress.is_refuted && (progress.may_be_done || by_its_locks)
-    }
-
-    async fn prewrite(&self, progress: &mut Progress) -> Result<(), ClientError> {
-        // A store knows only the reads that it has served. A fresh timestamp also keeps the commit
-        // out of snapshots that were taken before this call and are read later.
-        let stores_choose = self.is_async || self.options.one_phase;
-        // A key may be locked as of a commit timestamp that placement has not issued yet. A commit
-        // above that would be invisible to the transaction that starts at it.
-        let is_ahead = self.locks.is_some_and(|locks| locks.for_update > self.start);
-        let asks = !self.options.causal || is_ahead;
-        let after = if stores_choose && asks { self.client.timestamp().await? } else { self.start };
-        let least = after.max(self.locks.map_or(self.start, |locks| locks.for_update)).next();
-        let mut waiter = LockWaiter::new(&self.client.kv, self.options.lock_wait);
-        let mut left = self.mutations.clone();
-        self.is_unfinished.store(true, Ordering::Relaxed);
-        loop {
-            let is_retry = !progress.ambiguous.is_empty();
-            let request = |mutations| self.first_phase(mutations, least, is_retry);
-            let size = |mutation: &Mutation| {
-                prewrite_size(&mutation.key, mutation.value.len(), &self.primary)
-            };
-            let fan_out =
-                self.client.kv.fan_out(left, |mutation| &mutation.key, size, request).await;
-            let locks;
-            (left, locks) = self.note_prewrites(fan_out, progress)?;
-            if left.is_empty() {
-                return Ok(());
-            }
-            Box::pin(self.resolve_and_wait(locks, &mut waiter)).await?;
-        }
-    }
-
-    fn first_phase(
-        &self,
-        mutations: Vec<Mutation>,
-        least: Timestamp,
-        is_retry: bool,
-    ) -> PrewriteRequest {
-        let mut request = PrewriteRequest {
-            context: is_retry.then(|| Context { is_retry_request: true, ..Default::default() }),
-            primary_lock: self.primary.clone(),
-            start_version: self.start.0,
-            lock_ttl: lock_ttl(&self.options, self.began),
-            txn_size: self.mutations.len() as u64,
-            min_commit_ts: least.0,
-            use_async_commit: self.is_async,
-            // One-phase commit is off once a split has separated the keys.
-            try_one_pc: self.options.one_phase && mutations.len() == self.mutations.len(),
-            ..Default::default()
-        };
-        self.tried_one_phase.fetch_or(request.try_one_pc, Ordering::Relaxed);
-        if self.is_async && mutations.iter().any(|mutation| mutation.key == self.primary) {
-            let keys = self.mutations.iter().map(|mutation| &mutation.key);
-            request.secondaries = keys.filter(|key| **key != self.primary).cloned().collect();
-        }
-        if let Some(locks) = self.locks {
-            request.for_update_ts = locks.for_update.0;
-            request.pessimistic_actions =
-                vec![PessimisticAction::DoPessimisticCheck.into(); mutations.len()];
-            // A delayed request may have retaken a lost lock after a newer version was committed
-            // (tidb#43540). The store detects that by the lock's different timestamp.
-            let expected = |(index, mutation): (u32, &Mutation)| ForUpdateTsConstraint {
-                index,
-                expected_for_update_ts: locks.held[&mutation.key].0,
-            };
-            request.for_update_ts_constraints = (0..).zip(&mutations).map(expected).collect();
-        }
-        PrewriteRequest { mutations, ..request }
-    }
-
-    /// Records the responses. Returns the mutations that met locks, and those locks.
-    fn note_prewrites(
-        &self,
-        fan_out: FanOut<Mutation, PrewriteResponse>,
-        progress: &mut Progress,
-    ) -> Result<(Vec<Mutation>, Vec<LockInfo>), ClientError> {
-        let FanOut { completed, lost, mut error } = fan_out;
-        let parts = lost.iter().chain(completed.iter().map(|(part, _)| part));
-        for part in parts.filter(|part| part.write_state.unknown().is_some()) {
-            progress.ambiguous.extend(part.items.iter().map(|mutation| mutation.key.clone()));
-        }
-        // A lost request with all keys leaves all of them in doubt, however they were partitioned
-        // later.
-        progress.may_be_done |= self.tried_one_phase.load(Ordering::Relaxed)
-            && progress.written.is_empty()
-            && progress.ambiguous.len() == self.mutations.len();
-        let (mut left, mut locks) = (Vec::new(), Vec::new());
-        for (part, response) in completed {
-            if response.errors.is_empty() {
-                let commit = response.min_commit_ts.max(response.one_pc_commit_ts);
-                progress.commit = progress.commit.max(Timestamp(commit));
-                progress.has_two_phases |= commit == 0;
-                progress.is_done |= response.one_pc_commit_ts != 0;
-                for Mutation { key, .. } in part.items {
-                    progress.ambiguous.remove(&key);
-                    progress.written.push(key);
-                }
-                continue;
-            }
-            for mut refusal in response.errors {
-                if let Some(lock) = refusal.locked.take() {
-                    locks.push(*lock);
-                    continue;
-                }
-                let is_lasting = refusal.conflict.is_some() || refusal.already_exist.is_some();
-                if is_lasting || error.is_none() {
-                    error = Some(failure(PrewriteRequest::CALL, &part.items[0].key, refusal));
-                }
-                progress.is_refuted |= is_lasting;
-            }
-            left.extend(part.items);
-        }
-        debug_assert!(
-            progress.written.len() + progress.ambiguous.len() <= self.mutations.len(),
-            "no key is both prewritten and ambiguous"
-        );
-        // The plain locks of this transaction show that it has not committed in one phase.
-        progress.may_be_done &= !progress.has_two_phases;
-        error.map_or(Ok((left, locks)), Err)
-    }
-
-    /// Waits until it is worth prewriting again. A prewrite waits only for older prewrites, so no
-    /// deadlock can form. Any other live lock holder would commit after this transaction's start,
-    /// which is a conflict.
-    async fn resolve_and_wait(
-        &self,
-        locks: Vec<LockInfo>,
-        waiter: &mut LockWaiter,
-    ) -> Result<(), ClientError> {
-        let conflict = |lock: &LockInfo| ClientError::Conflict {
-            key: lock.key.clone(),
-            other: Timestamp(lock.lock_version),
-        };
-        let (mut awaited, mut gone) = (None, None);
-        for resolution in self.client.resolve(locks, Purpose::Write).await? {
-            match resolution.txn_status {
-                TxnStatus::Alive
-                    if is_pessimistic(&resolution.lock)
-                        || resolution.lock.lock_version > self.start.0 =>
-                {
-                    return Err(conflict(&resolution.lock));
-                }
-                TxnStatus::Alive => awaited = Some(resolution.lock),
-                _ => gone = Some(resolution.lock),
-            }
-        }
-        match (awaited, gone) {
-            (Some(lock), _) => waiter.pause(&lock).await,
-            (None, Some(lock)) if !waiter.take_round() => waiter.check(&lock),
-            _ => Ok(()),
-        }
     }
 
     fn second_phase(&self, commit: Timestamp, use_async_commit: bool) -> CommitRequest {
@@ -379,84 +459,17 @@ impl<'a> Commit<'a> {
         }
     }
 
-    /// Commits the primary, and keys of its region with it. Leaves the others in `progress`.
-    async fn commit_primary(&self, progress: &mut Progress) -> Result<Timestamp, ClientError> {
-        let (call, primary, started) = (CommitRequest::CALL, &self.primary, Instant::now());
-        let (kv, routing_key) = (&self.client.kv, memcomparable::encode(primary));
-        let keys_in = |route: &Route| -> Vec<Bytes> {
-            let others = self.mutations.iter().map(|mutation| &mutation.key);
-            let near =
-                others.filter(|key| *key != primary && route.contains(&memcomparable::encode(key)));
-            [primary].into_iter().chain(near.take(MAX_KEYS_WITH_PRIMARY)).cloned().collect()
-        };
-        loop {
-            // Take a fresh timestamp, and never the one to which a reader has pushed the lock,
-            // which may be ahead of placement.
-            let commit = self.client.timestamp().await?.max(progress.commit);
-            let request = |route: &Route| CommitRequest {
-                keys: keys_in(route),
-                commit_role: CommitRole::Primary.into(),
-                ..self.second_phase(commit, false)
-            };
-            let mut write_state = WriteState::default();
-            let error = match kv
-                .call_region_with_state(At::Key, &routing_key, primary, request, &mut write_state)
-                .await
-            {
-                Err(error) => error,
-                Ok((route, response)) => match response.error {
-                    None => {
-                        let done: BTreeSet<Bytes> = keys_in(&route).into_iter().collect();
-                        progress.written.retain(|key| !done.contains(key));
-                        return Ok(commit);
-                    }
-                    // The lock is gone, so a lost attempt can no longer commit. But one may have
-                    // committed already, and its version may have been collected since.
-                    Some(error) if error.txn_lock_not_found.is_some() => {
-                        let error = failure(call, primary, *error);
-                        if write_state.unknown().is_none() || self.is_above_safe_point(commit).await
-                        {
-                            return Err(error);
-                        }
-                        error
-                    }
-                    // A reader has pushed the minimum commit timestamp past its read, so lost
-                    // attempts fail too.
-                    Some(ref error) if error.commit_ts_expired.is_some() => {
-                        if started.elapsed() < kv.deadline {
-                            continue;
-                        }
-                        let (key, waited) = (primary.clone(), waited_since(started));
-                        let reason = "readers kept moving the commit behind their reads".into();
-                        return Err(ClientError::Deadline { call, key, waited, reason });
-                    }
-                    Some(error) => failure(call, primary, *error),
-                },
-            };
-            return Err(if write_state.unknown().is_some() {
-                unknown(call, primary, error)
-            } else {
-                error
-            });
-        }
-    }
-
-    /// Whether it is certain that no version at this timestamp has been collected.
-    async fn is_above_safe_point(&self, commit: Timestamp) -> bool {
-        self.client.gc_safe_point().await.is_ok_and(|safe_point| safe_point < commit)
-    }
-
     /// Removes what was prewritten of a transaction that cannot commit, and returns `error`.
-    async fn roll_back(&self, progress: Progress, error: ClientError) -> ClientError {
-        self.is_unfinished.store(false, Ordering::Relaxed);
+    async fn roll_back(&mut self, progress: Progress, error: ClientError) -> ClientError {
+        self.is_unfinished = false;
         let keys: Vec<Bytes> = progress.written.into_iter().chain(progress.ambiguous).collect();
-        if keys.is_empty() {
+        let (start, ranges) = (self.start, self.ranges());
+        if keys.is_empty() && self.locked.is_empty() && !progress.is_fenced {
             return error;
         }
-        let start = self.start;
-        let task = self
-            .client
-            .finish(start, None, |client| async move { client.roll_back(start, keys).await });
+        let task = self.client.finish(start, None, |client| async move {
+            client.roll_back(start, keys, &ranges).await
+        });
         // Wait for the rollback, because a rerun of the transaction would meet these locks. After a
         // deadline, do not wait: a store is not responding.
         if !matches!(error, ClientError::Deadline { .. }) {
@@ -468,13 +481,13 @@ impl<'a> Commit<'a> {
 
 impl Drop for Commit<'_> {
     fn drop(&mut self) {
-        if !*self.is_unfinished.get_mut() {
+        if !self.is_unfinished {
             return;
         }
-        let (start, primary) = (self.start, self.primary.clone());
+        let (start, primary, ranges) = (self.start, self.primary.clone(), self.ranges());
         let keys = self.mutations.drain(..).map(|mutation| mutation.key).collect();
         self.client.finish(start, None, |client| async move {
-            client.finish_undecided(start, primary, keys).await
+            client.finish_undecided(start, primary, keys, &ranges).await
         });
     }
 }

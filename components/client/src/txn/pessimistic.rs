@@ -4,6 +4,8 @@
 //! the primary never changes once another lock may name it (tidb#42937). If the outcome of a lock
 //! request is unknown, the transaction can no longer commit, and releases all its locks at once.
 
+mod ranges;
+
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::time::Duration;
@@ -11,17 +13,20 @@ use std::time::Duration;
 use bytes::Bytes;
 use esker_model::Timestamp;
 use esker_rpc::proto::kvrpcpb::{
-    CheckSecondaryLocksRequest, Mutation, Op, PessimisticLockRequest, PessimisticLockResponse,
-    PessimisticLockWakeUpMode, TxnHeartBeatRequest,
+    CheckSecondaryLocksRequest, LockInfo, Mutation, Op, PessimisticLockRequest,
+    PessimisticLockResponse, PessimisticLockWakeUpMode, TxnHeartBeatRequest,
 };
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use super::background::{Task, log_failure};
+use super::range_set::RangeSet;
 use super::resolve::{LockWaiter, Purpose, TxnStatus};
 use super::{Snapshot, TxnClient, TxnOptions, failure, key_size, lock_ttl, millis};
 use crate::error::ClientError;
 use crate::kv::{FanOut, RegionRequest};
+
+pub(super) use ranges::RangeLocker;
 
 /// How long heartbeats keep the locks of a transaction that its program has forgotten.
 pub const MAX_LOCK_LIFE: Duration = Duration::from_secs(3600);
@@ -45,6 +50,42 @@ pub(super) enum Since {
     Now,
 }
 
+/// The newest commit that a transaction's locks may have seen, which is after its start.
+#[derive(Clone)]
+pub(super) struct Newer {
+    primary: Bytes,
+    at: Timestamp,
+}
+
+impl Newer {
+    /// A snapshot that includes that commit.
+    pub(super) async fn snapshot(self, client: &TxnClient) -> Result<Snapshot, ClientError> {
+        let mut now = client.timestamp().await?;
+        // It may still be in its commit wait. A read below it would return the values that it has
+        // replaced.
+        if now < self.at {
+            if !client.commit_wait(self.at).await? {
+                let reason = PLACEMENT_IS_BEHIND.to_owned();
+                return Err(ClientError::RolledBack { key: self.primary, reason });
+            }
+            now = client.timestamp().await?;
+        }
+        Ok(client.snapshot(now))
+    }
+}
+
+/// How long a lock request waits in a store's queue. The lock is written when the wait is over, and
+/// must live until the first heartbeat. A call's first wait is short, so that it learns who blocks it.
+fn queue_wait(options: &TxnOptions, waiter: &LockWaiter, is_first: bool) -> Duration {
+    let most = if is_first { MIN_QUEUE_WAIT } else { MAX_QUEUE_WAIT };
+    (options.lock_ttl / 3).clamp(MIN_QUEUE_WAIT, most).min(waiter.left())
+}
+
+/// A wait as the protocol gives it, where zero would mean the store's default.
+fn wait_timeout(wait: Duration) -> i64 {
+    i64::try_from(millis(wait)).ok().filter(|ms| *ms > 0).unwrap_or(-1)
+}
+
 /// The locks of one transaction. They are released when this is dropped.
 pub(super) struct Locks {
     client: TxnClient,
@@ -56,6 +97,8 @@ pub(super) struct Locks {
     pub(super) primary: Option<Bytes>,
     /// The timestamp in each lock.
     pub(super) held: BTreeMap<Bytes, Timestamp>,
+    /// The ranges that may be locked.
+    ranges: RangeSet,
     /// Keys whose lock requests have an unknown outcome.
     ambiguous: Vec<Bytes>,
     /// Whether `for_update` is a commit timestamp that placement may not have issued yet.
@@ -81,6 +124,7 @@ impl Locks {
             for_update: start,
             primary: None,
             held: BTreeMap::new(),
+            ranges: RangeSet::default(),
             ambiguous: Vec::new(),
             is_ahead: false,
             failure: None,
@@ -148,23 +192,12 @@ impl Locks {
         self.check()
     }
 
-    /// A snapshot that includes every commit that the transaction's locks have seen, or `None` if
-    /// the snapshot at its start already does.
-    pub(super) async fn newer_snapshot(&self) -> Result<Option<Snapshot>, ClientError> {
-        let Some(key) = self.primary.as_ref().filter(|_| self.for_update > self.start) else {
-            return Ok(None);
-        };
-        let mut now = self.client.timestamp().await?;
-        // The last of these commits may still be in its commit wait. A read below it would return the
-        // values that it has replaced.
-        if now < self.for_update {
-            if !self.client.commit_wait(self.for_update).await? {
-                let (key, reason) = (key.clone(), PLACEMENT_IS_BEHIND.to_owned());
-                return Err(ClientError::RolledBack { key, reason });
-            }
-            now = self.client.timestamp().await?;
-        }
-        Ok(Some(self.client.snapshot(now)))
+    /// `None` if the snapshot at the start includes every commit that the locks have seen.
+    pub(super) fn newer(&self) -> Result<Option<Newer>, ClientError> {
+        // Without its locks, what the transaction has read under them may no longer be true.
+        self.check()?;
+        let primary = self.primary.clone().filter(|_| self.for_update > self.start);
+        Ok(primary.map(|primary| Newer { primary, at: self.for_update }))
     }
 
     /// Retries until all keys are locked. With `read` there is one key, whose value is returned.
@@ -201,12 +234,16 @@ impl Locks {
             let heartbeat = async move { client.keep_alive(call.primary, start, ttl).await };
             self.heartbeat = Some(tokio::spawn(heartbeat));
         }
-        if let Err(ClientError::Deadlock { key, .. }) = &ended {
+        self.abort_after_deadlock(&ended).await;
+        ended.map(|()| call.value)
+    }
+
+    async fn abort_after_deadlock(&mut self, ended: &Result<(), ClientError>) {
+        if let Err(ClientError::Deadlock { key, .. }) = ended {
             self.failure = Some((key.clone(), "it was aborted to break a deadlock"));
             // Report the deadlock, even if the release fails.
             let _ = self.release().await;
         }
-        ended.map(|()| call.value)
     }
 
     /// Sends one round of lock requests for the remaining keys, and handles the locks that blocked
@@ -229,9 +266,7 @@ impl Locks {
             Since::Read(at) => at,
             Since::Now => self.for_update,
         };
-        // The lock is written when the wait is over, and must live until the first heartbeat.
-        let wait = (self.options.lock_ttl / 3).clamp(MIN_QUEUE_WAIT, MAX_QUEUE_WAIT);
-        let wait = wait.min(waiter.left());
+        let wait = queue_wait(&self.options, waiter, call.holders.is_empty());
         // In this mode a waiter gets the lock in its turn, even if the holder has committed.
         // Retrying with a newer timestamp would lose its place in the queue.
         let wake_up_mode = match (call.since, call.left.len()) {
@@ -248,8 +283,7 @@ impl Locks {
             for_update_ts: as_of.0,
             min_commit_ts: as_of.next().0,
             is_first_lock: self.held.is_empty(),
-            // Zero would mean the store's default.
-            wait_timeout: i64::try_from(millis(wait)).ok().filter(|ms| *ms > 0).unwrap_or(-1),
+            wait_timeout: wait_timeout(wait),
             return_values: call.read,
             wake_up_mode: wake_up_mode.into(),
             ..Default::default()
@@ -295,20 +329,15 @@ impl Locks {
         // If every waiter on a hot key checked every holder, the checks would slow the queue down.
         let holders = locks.iter().map(|lock| lock.lock_version).collect();
         let previous = std::mem::replace(&mut call.holders, holders);
-        let is_moving =
-            !previous.is_empty() && !call.holders.iter().any(|it| previous.contains(it));
+        let is_moving = if previous.is_empty() {
+            waiter.left() > MAX_QUEUE_WAIT
+        } else {
+            !call.holders.iter().any(|it| previous.contains(it))
+        };
         if let Some(lock) = locks.first().filter(|_| has_queued && is_moving) {
             return waiter.check(lock);
         }
-        let resolution = self.client.resolve(locks, Purpose::Write).await?;
-        match resolution.iter().find(|resolution| resolution.txn_status == TxnStatus::Alive) {
-            Some(alive) if has_queued => waiter.check(&alive.lock),
-            Some(alive) => waiter.pause(&alive.lock).await,
-            None => match resolution.first() {
-                Some(gone) if !waiter.take_round() => waiter.check(&gone.lock),
-                _ => Ok(()),
-            },
-        }
+        self.client.resolve_holders(locks, has_queued, waiter).await
     }
 
     /// Notes keys that were locked. Returns the value of the first, if it was asked for.
@@ -352,15 +381,17 @@ impl Locks {
     fn release_in_background(&mut self) -> Option<Task> {
         let (start, held, ambiguous) =
             (self.start, self.forget(), std::mem::take(&mut self.ambiguous));
-        if held.is_empty() && ambiguous.is_empty() {
+        let ranges = self.forget_ranges().to_vec();
+        if held.is_empty() && ambiguous.is_empty() && ranges.is_empty() {
             return None;
         }
         Some(self.client.finish(start, None, |client| async move {
-            let (unlocked, cancelled) = tokio::join!(
+            let (unlocked, cancelled, ended) = tokio::join!(
                 client.unlock(start, Timestamp::MAX, held),
                 client.cancel_lock_requests(start, ambiguous),
+                client.end_ranges(start, Timestamp::ZERO, &ranges),
             );
-            unlocked.and(cancelled)
+            unlocked.and(cancelled).and(ended)
         }))
     }
 }
@@ -403,6 +434,24 @@ struct Call {
 }
 
 impl TxnClient {
+    /// Resolves the locks that blocked a lock request, and waits until it is worth sending again.
+    async fn resolve_holders(
+        &self,
+        locks: Vec<LockInfo>,
+        has_queued: bool,
+        waiter: &mut LockWaiter,
+    ) -> Result<(), ClientError> {
+        let resolution = self.resolve(locks, Purpose::Write).await?;
+        match resolution.iter().find(|resolution| resolution.txn_status == TxnStatus::Alive) {
+            Some(alive) if has_queued => waiter.check(&alive.lock),
+            Some(alive) => waiter.pause(&alive.lock).await,
+            None => match resolution.first() {
+                Some(gone) if !waiter.take_round() => waiter.check(&gone.lock),
+                _ => Ok(()),
+            },
+        }
+    }
+
     /// Releases keys whose lock requests got no response. Such a request may still wait in a store's
     /// queue, and would take its locks after a plain release. The check leaves a rollback record on
     /// the first key in each region, which makes the request fail as a whole.

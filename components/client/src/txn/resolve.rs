@@ -18,8 +18,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use esker_common::backoff::Backoff;
-use esker_model::Timestamp;
 use esker_model::limits::MAX_KEY_BYTES;
+use esker_model::{KeyRange, Timestamp};
 use esker_rpc::proto::bulkpb::TxnId;
 use esker_rpc::proto::kvrpcpb::{
     Action, BatchRollbackRequest, CheckSecondaryLocksRequest, CheckTxnStatusRequest,
@@ -29,7 +29,9 @@ use futures_util::future::BoxFuture;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use tokio::time::Instant;
 
+use super::commit::anchor;
 use super::profile::LockWaitReport;
+use super::range_set::to_wire;
 use super::{TxnClient, failure};
 use crate::error::{ClientError, waited_since};
 use crate::kv::{KvClient, RegionRequest};
@@ -105,6 +107,10 @@ pub(super) fn is_pessimistic(lock: &LockInfo) -> bool {
     lock.lock_type() == Op::PessimisticLock
 }
 
+pub(super) fn conflict_with(lock: &LockInfo) -> ClientError {
+    ClientError::Conflict { key: lock.key.clone(), other: Timestamp(lock.lock_version) }
+}
+
 /// Whether a lock's TTL has passed. Only the physical parts of the timestamps count.
 fn has_expired(start: u64, ttl: u64, now: Timestamp) -> bool {
     now == Timestamp::MAX || Timestamp(start).physical().saturating_add(ttl) < now.physical()
@@ -132,7 +138,9 @@ impl TxnClient {
     /// and never will. If the transaction is still undecided, this call decides it. A transaction
     /// that begins after the call sees the commit.
     ///
-    /// `key` can be any key that the transaction wrote. For another key the result is meaningless.
+    /// `key` can be the key in the error, any key that the transaction wrote, the start of a range
+    /// that it deleted, or the prefix of its versionstamped keys. For another key the result is
+    /// meaningless.
     /// Any client may make this call, any number of times.
     ///
     /// ```no_run
@@ -158,9 +166,10 @@ impl TxnClient {
     pub async fn resolve_outcome(
         &self,
         start_ts: Timestamp,
-        key: impl Into<Bytes>,
+        key: impl AsRef<[u8]>,
     ) -> Result<Option<Timestamp>, ClientError> {
-        self.kv.operation().run(self.outcome(start_ts, key.into())).await
+        let key = crate::range::owned(key);
+        self.kv.operation().run(self.outcome(start_ts, key)).await
     }
 
     async fn outcome(
@@ -173,7 +182,11 @@ impl TxnClient {
             key: key.clone(),
             reason: reason.to_owned(),
         };
-        match self.settle(start_ts, &key).await? {
+        let mut txn_status = self.settle(start_ts, &key).await?;
+        if matches!(txn_status, TxnStatus::RolledBack | TxnStatus::Unlocked) {
+            txn_status = self.settle(start_ts, &anchor(&key, start_ts)).await?;
+        }
+        match txn_status {
             TxnStatus::Committed(commit) => match self.commit_wait(commit).await {
                 Ok(true) => Ok(Some(commit)),
                 Ok(false) => Err(unknown("placement has not reached its commit")),
@@ -207,28 +220,59 @@ impl TxnClient {
         Ok(resolution.map_or(TxnStatus::RolledBack, |resolution| resolution.txn_status))
     }
 
-    /// Decides a commit of this client that ended without an outcome, and removes the locks of all its keys.
+    /// Decides a commit of this client that ended without an outcome, and removes all its locks.
     pub(super) async fn finish_undecided(
         &self,
         start: Timestamp,
         primary: Bytes,
         keys: Vec<Bytes>,
+        ranges: &[KeyRange],
     ) -> Result<(), ClientError> {
         match self.settle(start, &primary).await? {
-            TxnStatus::Committed(commit) => self.end_locks(start, commit, keys).await,
-            TxnStatus::RolledBack | TxnStatus::Unlocked => self.roll_back(start, keys).await,
+            TxnStatus::Committed(commit) => {
+                let ended = self.end_locks(start, commit, keys).await;
+                ended.and(self.end_ranges(start, commit, ranges).await)
+            }
+            TxnStatus::RolledBack | TxnStatus::Unlocked => {
+                self.roll_back(start, keys, ranges).await
+            }
             TxnStatus::Alive | TxnStatus::Later => Ok(()),
         }
     }
 
-    /// Rolls back keys of a transaction that cannot commit. A prewrite that is still in flight fails then.
+    /// Rolls back a transaction that cannot commit. A prewrite of these keys that is still in flight
+    /// fails then.
     pub(super) async fn roll_back(
         &self,
         start: Timestamp,
         keys: Vec<Bytes>,
+        ranges: &[KeyRange],
     ) -> Result<(), ClientError> {
         let request = |keys| BatchRollbackRequest { start_version: start.0, keys, context: None };
-        self.send_for_keys(keys, request, |response| response.error.map(|error| *error)).await
+        let ended =
+            self.send_for_keys(keys, request, |response| response.error.map(|it| *it)).await;
+        ended.and(self.end_ranges(start, Timestamp::ZERO, ranges).await)
+    }
+
+    /// Commits the range locks of a transaction that is decided, or removes them if `commit` is zero.
+    pub(super) async fn end_ranges(
+        &self,
+        start: Timestamp,
+        commit: Timestamp,
+        ranges: &[KeyRange],
+    ) -> Result<(), ClientError> {
+        let request = |ranges: &[KeyRange]| ResolveLockRequest {
+            start_version: start.0,
+            commit_version: commit.0,
+            ranges: ranges.iter().map(to_wire).collect(),
+            ..Default::default()
+        };
+        for (ranges, response) in self.for_ranges(ranges, request).await? {
+            if let Some(error) = response.error {
+                return Err(failure(ResolveLockRequest::CALL, ranges[0].start(), *error));
+            }
+        }
+        Ok(())
     }
 
     /// The timestamp below which versions may have been collected.
@@ -439,7 +483,7 @@ impl TxnClient {
     }
 
     /// Commits locks of a transaction that is decided, or rolls them back if `commit` is zero.
-    async fn end_locks(
+    pub(super) async fn end_locks(
         &self,
         start: Timestamp,
         commit: Timestamp,

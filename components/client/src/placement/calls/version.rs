@@ -1,6 +1,8 @@
 //! The calls about the cluster version.
 
-use esker_model::{ClusterVersion, StoreId};
+use std::time::Duration;
+
+use esker_model::{ClusterVersion, FeatureGate, StoreId};
 use esker_rpc::proto::pdpb::pd_client::PdClient;
 use esker_rpc::proto::pdpb::{
     EventType, GlobalConfigItem, LoadGlobalConfigRequest, ResponseHeader, StoreGlobalConfigRequest,
@@ -11,6 +13,8 @@ use esker_rpc::proto::upgradepb::{
 };
 use esker_rpc::server::MAX_MESSAGE_BYTES;
 use esker_rpc::version::{HOLD_NAME, HOLD_PATH};
+use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use crate::error::ClientError;
 use crate::placement::{HasHeader, PlacementClient};
@@ -31,6 +35,38 @@ pub struct ClusterVersionStatus {
     pub is_held: bool,
     /// One line for each node that keeps the version from advancing.
     pub waiting_for: Vec<String>,
+}
+
+/// The cluster version as a client knows it.
+pub(in crate::placement) struct KnownVersion {
+    gate: FeatureGate,
+    /// When placement last told it.
+    told: Mutex<Option<Instant>>,
+}
+
+impl Default for KnownVersion {
+    fn default() -> Self {
+        KnownVersion { gate: FeatureGate::new(ClusterVersion::V0_2), told: Mutex::default() }
+    }
+}
+
+impl PlacementClient {
+    /// The features that this client knows the cluster to have.
+    pub(crate) fn features(&self) -> &FeatureGate {
+        &self.shared.version.gate
+    }
+
+    /// Asks for the cluster's features, unless the last response is younger than `max_age`.
+    pub(crate) async fn refresh_features(&self, max_age: Duration) -> Result<(), ClientError> {
+        let known = &self.shared.version;
+        if known.told.lock().is_some_and(|told| told.elapsed() < max_age) {
+            return Ok(());
+        }
+        let status = call!(self, UpgradeClient::get_cluster_version, GetClusterVersionRequest {});
+        known.gate.advance(ClusterVersion::from_bits(status.await?.version));
+        *known.told.lock() = Some(Instant::now());
+        Ok(())
+    }
 }
 
 /// A response that has no header, because its call is refused with a gRPC status.
