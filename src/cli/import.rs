@@ -27,7 +27,7 @@ const TIKV_HEADING: &str = "From TiKV";
 
 /// Writes pairs from JSON Lines, CSV or a TiKV cluster
 ///
-/// A row has a `key`, a `value`, and for a raw key optionally a `ttl` or an `expires_at`. All input
+/// A row has a `key`, a `value`, and optionally a `ttl` or an `expires_at`. All input
 /// is checked and sorted first, so a malformed row means that nothing is written. If several rows
 /// have the same key, the last one wins. It replaces the value in the cluster.
 #[derive(Debug, Args)]

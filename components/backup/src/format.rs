@@ -1,4 +1,4 @@
-//! Format 1 of a backup: its names, and its JSON documents. `docs/reference/backup-format.md` specifies it.
+//! The format of a backup: its names, and its JSON documents. `docs/reference/backup-format.md` specifies it.
 //!
 //! A manifest names the indexes of its parts, an index names data files, and a data file's header
 //! names its blocks. Each holds the checksums of the next, so every byte is checked before it is used.
@@ -20,8 +20,12 @@ use serde::{Deserialize, Serialize};
 use crate::scope::{KeyKind, Scope};
 use crate::{Error, Location, Result, time_of};
 
-/// The newest format that this release reads, and the one that it writes.
-pub const FORMAT: u64 = 1;
+/// The newest format that this release reads. It adds transactional values that expire. Only the index
+/// of a part with such values has it, so earlier releases restore every other backup.
+pub const FORMAT: u64 = 2;
+
+/// The format of all other documents.
+pub(crate) const FIRST_FORMAT: u64 = 1;
 
 /// Written last. A backup is complete if it has this file.
 pub(crate) const MANIFEST: &str = "manifest.json";
@@ -416,14 +420,18 @@ mod timestamp {
 pub(crate) const ALTERED: &str = "was altered or truncated: its checksum is wrong";
 
 /// A document's first line, given the bytes after it.
-fn first_line(body: &[u8]) -> String {
-    format!("{{\"format\": {FORMAT}, \"sha256\": \"{}\", \"content\":\n", sha256(body))
+fn first_line(format: u64, body: &[u8]) -> String {
+    format!("{{\"format\": {format}, \"sha256\": \"{}\", \"content\":\n", sha256(body))
 }
 
 /// A document as it is stored: JSON whose first line has the format and the checksum of the other lines.
 pub(crate) fn encode_document(content: &impl Serialize) -> Bytes {
+    encode_document_as(FIRST_FORMAT, content)
+}
+
+pub(crate) fn encode_document_as(format: u64, content: &impl Serialize) -> Bytes {
     let body = serde_json::to_string_pretty(content).expect("documents are plain data") + "\n}\n";
-    (first_line(body.as_bytes()) + &body).into()
+    (first_line(format, body.as_bytes()) + &body).into()
 }
 
 /// Reads and checks a document. Returns it with the checksum of its file.
@@ -453,7 +461,7 @@ pub(crate) async fn read_document<T: DeserializeOwned>(
     }
     let line_end = bytes.iter().position(|byte| *byte == b'\n').map_or(0, |at| at + 1);
     let (line, body) = bytes.split_at(line_end);
-    if line != first_line(body).as_bytes() {
+    if !(FIRST_FORMAT..=FORMAT).any(|format| line == first_line(format, body).as_bytes()) {
         let hint = if line.ends_with(b"\r\n") { "; it was copied as text, with CRLF" } else { "" };
         return Err(location.corrupt(path, format_args!("{ALTERED}{hint}")));
     }

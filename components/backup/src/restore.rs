@@ -72,7 +72,7 @@ pub struct Restored {
     pub timestamp: Timestamp,
     /// The keys that were restored.
     pub scope: Scope,
-    /// Their records and bytes. Raw pairs that had expired count, and were not written.
+    /// Their records and bytes. Values that had expired count too.
     pub totals: Totals,
     /// Whether it continues an interrupted run.
     pub is_resumed: bool,

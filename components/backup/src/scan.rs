@@ -20,6 +20,11 @@ use crate::{Error, KeyKind, Progress, RateLimit, Result};
 /// found nothing new.
 const MIN_CHUNK_BYTES: u64 = 16 << 10;
 
+/// When a record of either kind expires, in seconds since 1970, rounded up.
+pub(crate) fn expiry_s(entry: &Entry) -> Option<u64> {
+    entry.expires_at_s.or(entry.expires_at_ms.map(|at_ms| at_ms.div_ceil(1_000)))
+}
+
 /// A client of the cluster, with the limit and the counts of one operation.
 #[derive(Clone)]
 pub(crate) struct Session {
@@ -163,7 +168,9 @@ impl Comparison {
                     return Ok(Some((space, Difference::Stored(stored))));
                 }
                 Some(stored)
-                    if stored.value == live.value && stored.expires_at_s == live.expires_at_s => {}
+                    if stored.value == live.value
+                        && (stored.expires_at_s, stored.expires_at_ms)
+                            == (live.expires_at_s, live.expires_at_ms) => {}
                 _ => return Ok(Some((space, Difference::Live(live)))),
             }
         }

@@ -9,7 +9,9 @@ use std::collections::btree_map::Entry as Slot;
 use esker_client::bulk::Entry;
 
 use crate::format::data::FileBuilder;
-use crate::format::{Header, INDEX, Index, Part, Section, Span, encode_document, sha256};
+use crate::format::{
+    FIRST_FORMAT, FORMAT, Header, INDEX, Index, Part, Section, Span, encode_document_as, sha256,
+};
 use crate::{Location, Result};
 
 /// A file ends once its records take this much memory when decoded. It is built in memory, and written
@@ -22,6 +24,8 @@ pub(crate) struct PartWriter<'a> {
     folder: String,
     open: BTreeMap<Section, FileBuilder>,
     index: Index,
+    /// The oldest format that can hold the records so far.
+    format: u64,
 }
 
 impl<'a> PartWriter<'a> {
@@ -32,6 +36,7 @@ impl<'a> PartWriter<'a> {
             folder: format!("{slice:03}-{:08x}", rand::random::<u32>()),
             open: BTreeMap::new(),
             index: Index { slice, range, files: Vec::new() },
+            format: FIRST_FORMAT,
         }
     }
 
@@ -46,6 +51,9 @@ impl<'a> PartWriter<'a> {
             Slot::Vacant(slot) => slot.insert(FileBuilder::new()?),
         };
         builder.push(entry)?;
+        if entry.expires_at_ms.is_some() {
+            self.format = FORMAT;
+        }
         if builder.weight() >= FILE_BYTES {
             self.flush(section).await?;
         }
@@ -67,7 +75,7 @@ impl<'a> PartWriter<'a> {
         for section in sections {
             self.flush(section).await?;
         }
-        let document = encode_document(&self.index);
+        let document = encode_document_as(self.format, &self.index);
         let part = Part::new(self.folder, sha256(&document), &self.index);
         self.location.write(&self.header.path(&part.folder, INDEX), document).await?;
         Ok(part)

@@ -122,7 +122,8 @@ pub enum Event {
     Resolved(Timestamp),
     /// All keys of the range were deleted. A deletion over several regions comes in parts.
     ///
-    /// For transactional keys this is not a commit: it destroys their history. After a reconnection
+    /// A transaction's `delete_range` comes as a delete of each row instead. For transactional keys
+    /// this event is not a commit: it destroys their history. After a reconnection
     /// it may come again, followed by the range's commits since the deletion.
     RangeDeleted(KeyRange),
     /// For raw keys: changes in this range may have been missed, so discard what you know of its
@@ -165,6 +166,9 @@ pub struct Change {
     pub commit_ts: Option<Timestamp>,
     /// When a raw value expires, in seconds since 1970.
     pub expires_at: Option<u64>,
+    /// When a transactional value expires: snapshots from this timestamp on do not have it. No event
+    /// reports that.
+    pub expires_ts: Option<Timestamp>,
 }
 
 /// All that one transaction has changed in the watched range.

@@ -34,7 +34,7 @@ fn alter(cluster: &Cluster, store: u64, key: &str) {
 
 /// Runs a consistency check at the region's leader. Returns the finding for each store.
 #[track_caller]
-fn check(cluster: &mut Cluster, region: u64) -> Vec<(u64, Finding)> {
+pub fn check(cluster: &mut Cluster, region: u64) -> Vec<(u64, Finding)> {
     let leader = cluster.await_leader(region);
     let mut response = cluster.store(leader).handle.check_region(RegionId(region)).start().unwrap();
     let mut found = None;

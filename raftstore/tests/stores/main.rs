@@ -15,6 +15,7 @@ mod divergence;
 mod durability;
 mod election_storms;
 mod failure;
+mod fragments;
 mod full_disk;
 mod heartbeats;
 mod inline;

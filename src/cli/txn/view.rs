@@ -34,6 +34,9 @@ fn kind(change: Change) -> &'static str {
 #[derive(Debug, Serialize)]
 pub struct LockView {
     key: Text,
+    /// The end of a locked range that begins at the key.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    to: Option<Text>,
     kind: &'static str,
     start_ts: u64,
     start_ts_text: String,
@@ -47,6 +50,7 @@ impl LockView {
     pub fn new(lock: Lock, now: Timestamp) -> Self {
         LockView {
             key: Text(lock.key),
+            to: lock.range_end.map(Text),
             kind: kind(lock.change),
             start_ts: lock.start_ts.0,
             start_ts_text: lock.start_ts.0.to_string(),
@@ -69,7 +73,7 @@ pub fn lock_table(locks: &[LockView]) -> String {
     ];
     let rows = locks.iter().map(|lock| {
         vec![
-            lock.key.cell(),
+            lock.key.cell() + &lock.to.as_ref().map_or_default(|to| format!(" .. {}", to.cell())),
             format!("{}{}", lock.kind, if lock.async_commit { " (async)" } else { "" }),
             lock.start_ts.to_string(),
             duration(lock.age_ms),
@@ -96,18 +100,24 @@ struct VersionView {
     start_ts_text: String,
     age_ms: u64,
     value: Option<Text>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    expires_ts: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    expires_ts_text: Option<String>,
 }
 
 impl HistoryView {
     pub fn new(key: Text, history: History, now: Timestamp) -> Self {
         let versions = history.versions.into_iter().map(|version| VersionView {
-            kind: kind(version.change),
+            kind: if version.is_range_deletion { "delete-range" } else { kind(version.change) },
             commit_ts: version.commit_ts.0,
             commit_ts_text: version.commit_ts.0.to_string(),
             start_ts: version.start_ts.0,
             start_ts_text: version.start_ts.0.to_string(),
             age_ms: age_ms(version.commit_ts, now),
             value: version.value.map(Text),
+            expires_ts: version.expires_ts.map(|at| at.0),
+            expires_ts_text: version.expires_ts.map(|at| at.0.to_string()),
         });
         let lock = history.lock.map(|lock| LockView::new(lock, now));
         HistoryView { key, lock, versions: versions.collect() }
@@ -127,7 +137,8 @@ impl HistoryView {
                 version.commit_ts.to_string(),
                 version.start_ts.to_string(),
                 duration(version.age_ms),
-                version.kind.to_owned(),
+                version.kind.to_owned()
+                    + &version.expires_ts.map_or_default(|at| format!(" until {at}")),
                 version.value.as_ref().map(Text::cell).unwrap_or_default(),
             ]
         });

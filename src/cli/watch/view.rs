@@ -113,6 +113,10 @@ struct ChangeView {
     previous: Option<Text>,
     #[serde(skip_serializing_if = "Option::is_none")]
     expires_at: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    expires_ts: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    expires_ts_text: Option<String>,
     #[serde(flatten)]
     times: Option<TimesView>,
 }
@@ -125,6 +129,8 @@ impl From<&Change> for ChangeView {
             value: change.value.clone().map(Text),
             previous: change.previous.clone().map(Text),
             expires_at: change.expires_at,
+            expires_ts: change.expires_ts.map(|at| at.0),
+            expires_ts_text: change.expires_ts.map(|at| at.0.to_string()),
             times: change.commit_ts.map(|commit| TimesView::new(change.start_ts, commit)),
         }
     }

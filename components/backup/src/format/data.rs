@@ -24,6 +24,8 @@ const COMPRESSION_LEVEL: i32 = 1;
 const HAS_VALUE: u8 = 1;
 const HAS_COMMIT_TS: u8 = 2;
 const HAS_EXPIRY: u8 = 4;
+/// Only in a part of [`FORMAT`](super::FORMAT) 2.
+const HAS_EXPIRY_MS: u8 = 8;
 
 /// The bytes of a record's key and value.
 pub(crate) fn size_of(entry: &Entry) -> usize {
@@ -106,10 +108,11 @@ impl FileBuilder {
         self.block.push(
             flag(HAS_VALUE, entry.value.is_some())
                 | flag(HAS_COMMIT_TS, commit_ts.is_some())
-                | flag(HAS_EXPIRY, entry.expires_at_s.is_some()),
+                | flag(HAS_EXPIRY, entry.expires_at_s.is_some())
+                | flag(HAS_EXPIRY_MS, entry.expires_at_ms.is_some()),
         );
         put_bytes(&mut self.block, &entry.key);
-        for number in commit_ts.into_iter().chain(entry.expires_at_s) {
+        for number in commit_ts.into_iter().chain(entry.expires_at_s).chain(entry.expires_at_ms) {
             encode_varint(number, &mut self.block);
         }
         if let Some(value) = &entry.value {
@@ -227,7 +230,7 @@ fn parse_records(mut plain: Bytes) -> Option<Vec<Entry>> {
     while let Ok(flags) = plain.try_get_u8() {
         let mut entry = Entry::delete(take_bytes(&mut plain)?);
         let is_sorted = records.last().is_none_or(|last| last.key <= entry.key);
-        if flags > (HAS_VALUE | HAS_COMMIT_TS | HAS_EXPIRY) || !is_sorted {
+        if flags > (HAS_VALUE | HAS_COMMIT_TS | HAS_EXPIRY | HAS_EXPIRY_MS) || !is_sorted {
             return None;
         }
         if flags & HAS_COMMIT_TS != 0 {
@@ -235,6 +238,9 @@ fn parse_records(mut plain: Bytes) -> Option<Vec<Entry>> {
         }
         if flags & HAS_EXPIRY != 0 {
             entry.expires_at_s = Some(decode_varint(&mut plain).ok()?);
+        }
+        if flags & HAS_EXPIRY_MS != 0 {
+            entry.expires_at_ms = Some(decode_varint(&mut plain).ok()?);
         }
         if flags & HAS_VALUE != 0 {
             entry.value = Some(take_bytes(&mut plain)?);

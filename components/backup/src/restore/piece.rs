@@ -1,7 +1,7 @@
 //! One piece of a restore, which is written and then verified against the cluster.
 //!
 //! The verification compares a checksum of what was written with one of what the cluster returns. If
-//! they differ, the two are compared key by key, because raw pairs may simply have expired, and so that
+//! they differ, the two are compared key by key, because values may simply have expired, and so that
 //! an error can name the key.
 
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use esker_model::KeyRange;
 
 use super::choose::Target;
 use crate::format::Section;
-use crate::scan::{Comparison, Difference, Scan, Session, bytes_of};
+use crate::scan::{Comparison, Difference, Scan, Session, bytes_of, expiry_s};
 use crate::tasks::Attempts;
 use crate::{Error, KeyKind, Result, Totals};
 
@@ -42,7 +42,7 @@ impl Digest {
             let shape = ((entry.key.len() as u64) << 8) | section as u64;
             let mut digest = crc64fast::Digest::new();
             digest.write(&shape.to_le_bytes());
-            digest.write(&entry.expires_at_s.unwrap_or(0).to_le_bytes());
+            digest.write(&entry.expires_at_s.or(entry.expires_at_ms).unwrap_or(0).to_le_bytes());
             digest.write(&entry.key);
             digest.write(entry.value.as_deref().unwrap_or_default());
             self.sum = self.sum.wrapping_add(digest.sum64());
@@ -144,7 +144,7 @@ impl Piece {
         }
         let Some(missing) = self.compare(session, target).await? else { return Ok(()) };
         let now_s = session.now().await?.physical() / 1_000;
-        if missing.expires_at_s.is_some_and(|expiry| expiry <= now_s + MAX_CLOCK_SKEW_SECONDS) {
+        if expiry_s(&missing).is_some_and(|expiry| expiry <= now_s + MAX_CLOCK_SKEW_SECONDS) {
             return Ok(());
         }
         Err(Error::new(
@@ -173,7 +173,7 @@ impl Piece {
         let (scan, _snapshot) = self.scan(session).await?;
         let mut differences =
             Comparison::new(scan, &target.chain, self.kind, &self.range, target.at);
-        let expiry = |entry: &Entry| entry.expires_at_s.unwrap_or(u64::MAX);
+        let expiry = |entry: &Entry| expiry_s(entry).unwrap_or(u64::MAX);
         let mut missing: Option<Entry> = None;
         while let Some((_, difference)) = differences.next().await? {
             match difference {

@@ -94,11 +94,11 @@ async fn an_increment_on_a_missing_or_replaced_backup_is_broken() {
 async fn a_newer_format_is_refused_as_such() {
     let bucket = Bucket::new();
     let id = bucket.add(10, None).await;
-    bucket.replace(&format!("{id}/{MANIFEST}"), r#"{"format": 2, "layers": []}"#).await;
+    bucket.replace(&format!("{id}/{MANIFEST}"), r#"{"format": 3, "layers": []}"#).await;
     assert_eq!(bucket.states().await, [State::Unreadable]);
     let error = bucket.verify_error().await;
     assert_eq!(error.kind(), ErrorKind::NewerFormat);
-    assert!(error.to_string().contains("manifest.json has format 2"), "{error}");
+    assert!(error.to_string().contains("manifest.json has format 3"), "{error}");
 }
 
 #[tokio::test]

@@ -74,8 +74,8 @@ pub struct Exported {
 
 /// Writes the pairs of a range to `output` in the order of their keys, on a thread that may block.
 ///
-/// Transactional keys are one snapshot. Raw keys keep their expiry, and each region is read at a
-/// different moment.
+/// Transactional keys are one snapshot. Of raw keys, each region is read at a different moment. Both
+/// keep their expiry.
 ///
 /// # Errors
 /// After an error `output` holds only a part of the range.
@@ -114,15 +114,20 @@ pub async fn export(
 
 fn write_chunks(
     mut output: impl Write,
-    style: Style,
+    mut style: Style,
     mut chunks: mpsc::Receiver<Vec<Row>>,
 ) -> Result<()> {
     let failed = |error: std::io::Error| Error::io("write the export", &error);
     // Write the header only with the first rows. A header alone, left by an export that fails at once,
     // would look like an empty range.
-    let mut header = style.header()?;
+    let mut header = Some(style.header()?);
     while let Some(rows) = chunks.blocking_recv() {
-        output.write_all(&std::mem::take(&mut header)).map_err(failed)?;
+        // Most transactional keys never expire, so their table has that column only if it needs it.
+        if header.is_some() && rows.iter().any(|row| row.expires_at_s.is_some()) {
+            style.has_expiry = true;
+            header = Some(style.header()?);
+        }
+        output.write_all(&header.take().unwrap_or_default()).map_err(failed)?;
         output.write_all(&style.lines(&rows)?).map_err(failed)?;
     }
     output.flush().map_err(failed)
@@ -212,8 +217,9 @@ impl Reader<'_> {
     async fn send(&mut self, entries: Vec<Entry>) -> Result<()> {
         let scope = self.scope;
         let row = |entry: Entry| {
+            let expires_at_s = crate::scan::expiry_s(&entry);
             let key = scope.client_key(entry.key)?;
-            Some(Row { key, value: entry.value?, expires_at_s: entry.expires_at_s })
+            Some(Row { key, value: entry.value?, expires_at_s })
         };
         let mut rows: Vec<Row> = entries.into_iter().filter_map(row).collect();
         self.drop_foreign(&mut rows).await?;

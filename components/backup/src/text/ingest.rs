@@ -6,6 +6,7 @@ use esker_client::bulk::{BulkClient, Entry, KeyModes};
 use esker_client::placement::ClusterClock;
 use esker_client::{KvClient, TxnClient};
 use esker_common::text::Printable;
+use esker_rpc::feed::Keys;
 use esker_rpc::ownership::Ownership;
 use tokio::task::JoinHandle;
 
@@ -97,8 +98,16 @@ impl Ingester {
         let (pairs, bytes) = (rows.len() as u64, rows.iter().map(Row::bytes).sum());
         self.counts.expired += given - pairs;
         let bulk = self.bulk.clone();
-        let entry =
-            |row: Row| Entry::put(scope.bulk_key(row.key), row.value).with_expiry(row.expires_at_s);
+        let entry = |row: Row| {
+            let mut entry = Entry::put(scope.bulk_key(row.key), row.value);
+            match scope.space().keys() {
+                Keys::Raw => entry.expires_at_s = row.expires_at_s,
+                Keys::Transactional => {
+                    entry.expires_at_ms = row.expires_at_s.map(|at_s| at_s.saturating_mul(1_000));
+                }
+            }
+            entry
+        };
         let entries: Vec<Entry> = rows.into_iter().map(entry).collect();
         self.rate_limit.acquire(bytes).await;
         self.settle().await?;

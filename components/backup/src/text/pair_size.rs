@@ -25,7 +25,7 @@ pub(super) fn max_value_bytes(key_bytes: usize, has_expiry: bool, rules: Rules<'
         2 * (MUTATION_BYTES + memcomparable + TIME_BYTES) + COMMIT_RECORD_BYTES
     } else {
         let key = if rules.has_keyspace { memcomparable } else { prefixed };
-        MUTATION_BYTES + key + RAW_FLAGS_BYTES + if has_expiry { TIME_BYTES } else { 0 }
+        MUTATION_BYTES + key + RAW_FLAGS_BYTES
     };
-    MAX_COMMAND_BYTES - overhead
+    MAX_COMMAND_BYTES - overhead - if has_expiry { TIME_BYTES } else { 0 }
 }

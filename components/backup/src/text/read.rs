@@ -318,13 +318,6 @@ fn row(fields: Fields<'_>, options: &ReadOptions, rules: Rules<'_>) -> Result<Ro
         return Err("the row has both a `ttl` and an `expires_at`: keep one".into());
     }
     let expires_at_s = expiry.or(ttl.map(|ttl| rules.now_s + ttl));
-    if expires_at_s.is_some() && rules.is_txn {
-        return Err(
-            "the row expires, and transactional keys cannot: remove its expiry, or import \
-                    raw keys"
-                .into(),
-        );
-    }
     let (bytes, most) = (value.len(), max_value_bytes(key.len(), expires_at_s.is_some(), rules));
     if bytes > most {
         return Err(format!("the value has {bytes} bytes, and at most {most} fit with this key"));

@@ -59,6 +59,12 @@ impl Style {
                        JSON Lines";
             return Err(Error::invalid(why));
         }
+        if row.expires_at_s.is_some() && !self.has_expiry {
+            return Err(Error::invalid(format!(
+                "the key {} expires, and the table began without a column for that: export as JSON Lines",
+                quoted(&row.key)
+            )));
+        }
         let expiry = row.expires_at_s.map(format_expiry).unwrap_or_default();
         Ok([
             self.cell(self.key_encoding, &row.key),

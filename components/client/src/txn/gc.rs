@@ -9,12 +9,13 @@ pub(super) mod holds;
 use std::time::Duration;
 
 use esker_model::{KeyRange, Timestamp};
-use esker_rpc::proto::kvrpcpb::Requester;
+use esker_rpc::convert::key_range;
+use esker_rpc::proto::kvrpcpb::{LockInfo, Requester};
 use tokio::time::{sleep, timeout};
 
 use super::TxnClient;
 use super::inspect::MAX_LOCKS_PER_PAGE;
-use super::resolve::{Purpose, Resolved, TxnStatus};
+use super::resolve::{Purpose, Resolution, Resolved, TxnStatus};
 use crate::error::ClientError;
 use crate::kv::Cursor;
 use crate::range::IntoKeyRange;
@@ -99,10 +100,12 @@ impl TxnClient {
         let mut scan = Cursor::new(KeyRange::all(), false);
         let mut oldest_live = None;
         while let Some(locks) = self.next_locks(&mut scan, up_to, MAX_LOCKS_PER_PAGE).await? {
+            let ranges = range_locks(&locks);
             let (overdue, recent) =
                 locks.into_iter().partition(|lock| lock.lock_version < evict_before.0);
             let mut resolution = self.resolve(overdue, Purpose::Evict).await?;
             resolution.extend(self.resolve(recent, Purpose::Write).await?);
+            rewind(&mut scan, &ranges, &resolution);
             let live = resolution.iter().filter(|resolution| {
                 matches!(resolution.txn_status, TxnStatus::Alive | TxnStatus::Later)
             });
@@ -140,10 +143,31 @@ impl TxnClient {
     ) -> Result<Resolved, ClientError> {
         let mut resolved = Resolved::default();
         while let Some(locks) = self.next_locks(&mut scan, up_to, MAX_LOCKS_PER_PAGE).await? {
-            for resolution in self.resolve(locks, purpose).await? {
-                resolved.count(&resolution);
-            }
+            let ranges = range_locks(&locks);
+            let resolutions = self.resolve(locks, purpose).await?;
+            rewind(&mut scan, &ranges, &resolutions);
+            resolutions.iter().for_each(|resolution| resolved.count(resolution));
         }
         Ok(resolved)
+    }
+}
+
+/// The transaction and the range of each range lock, in key order.
+fn range_locks(locks: &[LockInfo]) -> Vec<(u64, KeyRange)> {
+    let range = |lock: &LockInfo| key_range(lock.key.clone(), lock.range_end.clone()?).ok();
+    locks.iter().filter_map(|lock| Some((lock.lock_version, range(lock)?))).collect()
+}
+
+/// Makes a scan search the range locks again that have just been ended. Each was ended through its
+/// first key, so a part may remain if its region was split meanwhile.
+fn rewind(scan: &mut Cursor, ranges: &[(u64, KeyRange)], resolutions: &[Resolution]) {
+    for (start_ts, range) in ranges {
+        let has_ended = |it: &Resolution| {
+            it.lock.lock_version == *start_ts
+                && !matches!(it.txn_status, TxnStatus::Alive | TxnStatus::Later)
+        };
+        if resolutions.iter().any(has_ended) {
+            scan.left = Some(scan.left.as_ref().map_or(range.clone(), |left| left.spanning(range)));
+        }
     }
 }

@@ -49,6 +49,8 @@ impl From<Op> for Change {
 pub struct Lock {
     /// The key that is locked.
     pub key: Bytes,
+    /// If a range is locked, from `key` on: its end within the key's region, which is empty for none.
+    pub range_end: Option<Bytes>,
     /// What the commit will do to it.
     pub change: Change,
     /// The transaction's start timestamp.
@@ -73,6 +75,10 @@ pub struct Version {
     pub commit_ts: Timestamp,
     /// The value of a put.
     pub value: Option<Bytes>,
+    /// The timestamp at which the value expires.
+    pub expires_ts: Option<Timestamp>,
+    /// Whether the delete is that of a whole range.
+    pub is_range_deletion: bool,
 }
 
 /// A key's lock and all its stored versions.
@@ -106,6 +112,7 @@ impl TxnClient {
             locks.extend(page.into_iter().map(|lock| Lock {
                 change: lock.lock_type().into(),
                 key: lock.key,
+                range_end: lock.range_end,
                 start_ts: Timestamp(lock.lock_version),
                 primary: lock.primary_lock,
                 ttl: Duration::from_millis(lock.lock_ttl),
@@ -122,6 +129,7 @@ impl TxnClient {
         let info = self.kv.call_region(&key, request).await?.info.unwrap_or_default();
         let lock = info.lock.map(|lock| Lock {
             key,
+            range_end: None,
             change: lock.r#type().into(),
             start_ts: Timestamp(lock.start_ts),
             primary: lock.primary,
@@ -138,6 +146,8 @@ impl TxnClient {
                 start_ts: Timestamp(write.start_ts),
                 commit_ts: Timestamp(write.commit_ts),
                 value: (change == Change::Put).then_some(value),
+                expires_ts: (write.expires_at != 0).then_some(Timestamp(write.expires_at)),
+                is_range_deletion: write.is_range_deletion,
             }
         });
         Ok(History { lock, versions: versions.collect() })

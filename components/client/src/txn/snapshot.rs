@@ -203,7 +203,7 @@ impl Snapshot {
 
     /// The source of one scan's pages.
     pub(crate) fn pages(&self) -> Pages {
-        Pages { snapshot: self.clone(), known: KnownTxns::default() }
+        Pages { snapshot: self.clone(), known: KnownTxns::default(), expiries: Vec::new() }
     }
 
     pub(super) async fn sync_with_oracle(&self) -> Result<(), ClientError> {
@@ -222,6 +222,8 @@ pub(crate) struct Pages {
     snapshot: Snapshot,
     /// Kept between pages, because a large transaction has locks in many of them.
     known: KnownTxns,
+    /// The pairs of the last page that expire: the index of each, and its timestamp.
+    pub(crate) expiries: Vec<(usize, Timestamp)>,
 }
 
 #[async_trait]
@@ -232,6 +234,7 @@ impl Source for Pages {
         snapshot.sync_with_oracle().await?;
         let mut read = Read::new(snapshot, ScanRequest::CALL);
         read.known = std::mem::take(&mut self.known);
+        self.expiries.clear();
         let (mut cursor, mut pairs) = (Cursor::new(range, reverse), Vec::<Pair>::new());
         while pairs.is_empty() {
             let make = |left: &KeyRange, _: &Route| {
@@ -258,7 +261,12 @@ impl Source for Pages {
                 match pair.error {
                     Some(error) => _ = read.note_lock(cursor.start(), *error)?,
                     // Pairs after a lock are dropped, and read again together with the locked key.
-                    None if read.locks.is_empty() => pairs.push((pair.key, pair.value)),
+                    None if read.locks.is_empty() => {
+                        if pair.expires_at != 0 {
+                            self.expiries.push((pairs.len(), Timestamp(pair.expires_at)));
+                        }
+                        pairs.push((pair.key, pair.value));
+                    }
                     None => {}
                 }
             }

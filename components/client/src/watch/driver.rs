@@ -50,7 +50,8 @@ enum Done {
     Located(u64, Result<Arc<Route>, FeedError>),
     Subscribed(u64, Result<(), FeedError>),
     Polled(StoreId, u64, Result<FeedResponse, FeedError>),
-    SnapshotRead(Result<Page, ClientError>),
+    /// A page, with the index and the timestamp of each pair that expires.
+    SnapshotRead(Result<(Page, Vec<(usize, Timestamp)>), ClientError>),
     LocksResolved,
     Nothing,
 }

@@ -112,6 +112,7 @@ mod tests {
             start_ts: Some(Timestamp(start)),
             commit_ts: Some(Timestamp(commit)),
             expires_at: None,
+            expires_ts: None,
         }
     }
 

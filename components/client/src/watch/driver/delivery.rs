@@ -68,6 +68,7 @@ fn change_of(change: feedpb::Change) -> Change {
         start_ts: unless_zero(change.start_ts).map(Timestamp),
         commit_ts: unless_zero(change.commit_ts).map(Timestamp),
         expires_at: unless_zero(change.expires_at),
+        expires_ts: unless_zero(change.expires_ts).map(Timestamp),
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use esker_model::KeyRange;
+use esker_model::{KeyRange, Timestamp};
 use tokio::time::sleep;
 
 use super::{Done, Driver};
@@ -30,7 +30,7 @@ impl Driver {
         self.tasks.spawn(async move {
             loop {
                 let error = match pages.read(request.clone()).await {
-                    Ok(page) => return Done::SnapshotRead(Ok(page)),
+                    Ok(page) => return Done::SnapshotRead(Ok((page, pages.expiries))),
                     Err(error) => error,
                 };
                 match error.kind() {
@@ -43,9 +43,9 @@ impl Driver {
         });
     }
 
-    pub(super) fn deliver_page(&mut self, page: Page) {
-        let at = self.delivery.resolved;
-        self.events.extend(page.pairs.into_iter().map(|(key, value)| {
+    pub(super) fn deliver_page(&mut self, (page, expiries): (Page, Vec<(usize, Timestamp)>)) {
+        let (at, mut expiries) = (self.delivery.resolved, expiries.into_iter().peekable());
+        self.events.extend(page.pairs.into_iter().enumerate().map(|(index, (key, value))| {
             Event::Change(Change {
                 kind: ChangeKind::Existing,
                 key,
@@ -54,6 +54,7 @@ impl Driver {
                 start_ts: None,
                 commit_ts: Some(at),
                 expires_at: None,
+                expires_ts: expiries.next_if(|(of, _)| *of == index).map(|(_, ts)| ts),
             })
         }));
         match page.rest {

@@ -330,7 +330,9 @@ impl Scan {
             short,
             |value| {
                 slice.add_pair(plain.len(), value.len())?;
-                chunk.push(plain, value).commit_ts = reading.reported_commit_ts(version.ts);
+                let pair = chunk.push(plain, value);
+                pair.commit_ts = reading.reported_commit_ts(version.ts);
+                pair.expires_at = version.write.expires_at.map_or(0, |ts| ts.0);
                 Ok(true)
             },
         )?
