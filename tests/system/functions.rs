@@ -3,6 +3,7 @@
 mod failures;
 mod locality;
 mod rows;
+mod transactions;
 
 use std::time::Duration;
 

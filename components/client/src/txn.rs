@@ -63,12 +63,12 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use bytes::Bytes;
-use esker_model::Timestamp;
+use esker_model::{Feature, Timestamp};
 use esker_rpc::proto::kvrpcpb::write_conflict::Reason;
 use esker_rpc::proto::kvrpcpb::{KeyError, LockInfo, Requester};
 use tokio::time::Instant;
 
-use crate::error::ClientError;
+use crate::error::{ClientError, ErrorKind};
 use crate::kv::{KvClient, RegionRequest};
 
 pub use background::MAX_BACKGROUND;
@@ -232,6 +232,20 @@ impl TxnClient {
             Box::pin(self.timestamp()).await?;
         }
         Ok(())
+    }
+
+    /// Fails unless every node of the cluster supports a feature.
+    async fn require(&self, feature: Feature) -> Result<(), ClientError> {
+        let kv = &self.kv;
+        if kv.placement().features().allows(feature) {
+            return Ok(());
+        }
+        let refresh = kv.call_placement(kv.placement().refresh_features(Duration::ZERO));
+        Box::pin(kv.operation().run(refresh)).await?;
+        let allowed = kv.placement().features().require(feature);
+        allowed.map_err(|refusal| {
+            ClientError::new(ErrorKind::IncompatibleVersion, refusal.to_string())
+        })
     }
 
     /// Begins a transaction that finds its conflicts when it commits.

@@ -18,7 +18,7 @@
 //! as the transaction's outcome, but an earlier attempt of the request may have committed it.
 
 use esker_engine::EngineError;
-use esker_model::{FeatureUnavailable, RegionId};
+use esker_model::RegionId;
 use esker_raftstore::{RequestError, SizeScanError, StoreError};
 use esker_rpc::admission::responses::QuotaExhausted;
 use esker_rpc::convert::Malformed;
@@ -72,12 +72,6 @@ impl From<RequestError> for StorageError {
 impl From<QuotaExhausted> for StorageError {
     fn from(QuotaExhausted: QuotaExhausted) -> Self {
         StorageError::QuotaExceeded
-    }
-}
-
-impl From<FeatureUnavailable> for StorageError {
-    fn from(error: FeatureUnavailable) -> Self {
-        StorageError::Refused(error.to_string())
     }
 }
 

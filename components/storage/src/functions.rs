@@ -105,7 +105,7 @@ pub(crate) async fn run(
 ) -> Result<(CallResponse, ResponsePermit), StorageError> {
     let CallRequest { context, function: name, argument, start_key, end_key, version } = request;
     let region = storage.target(context.as_ref())?.region;
-    storage.store().features().require(Feature::Functions)?;
+    storage.require(Feature::Functions)?;
     if argument.len() > MAX_ARGUMENT_BYTES {
         return Err(StorageError::Refused(format!(
             "the argument has {} bytes, and a function takes at most {MAX_ARGUMENT_BYTES}",

@@ -127,7 +127,7 @@ impl Storage {
 
     /// Checks that the cluster version allows a feature. The client may have learnt of a new version
     /// before this store, so the error is one that it retries.
-    fn require(&self, feature: Feature) -> Result<(), RequestError> {
+    pub(crate) fn require(&self, feature: Feature) -> Result<(), RequestError> {
         let allowed = self.store().features().require(feature);
         allowed.map_err(|error| RequestError::ServerIsBusy { reason: error.to_string() })
     }

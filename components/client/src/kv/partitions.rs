@@ -100,8 +100,10 @@ impl KvClient {
             let key = self.routing_key::<R>(left.start()).into_owned();
             if listed.peek().is_none() {
                 let end = left.end().map(|end| self.routing_key::<R>(end).into_owned());
-                let stored =
-                    KeyRange::new(key.clone(), end).expect("routing keeps the order of keys");
+                let end = end.unwrap_or_else(|| self.stored_end(R::FORM));
+                let stored = KeyRange::new(key.clone(), Some(end));
+                // A bound can be above every key that can be stored.
+                let stored = stored.unwrap_or_else(|_| KeyRange::from(key.clone()));
                 let regions = self.placement().scan_regions(&stored, REGIONS_PER_REQUEST);
                 listed = self.call_placement(regions).await?.into_iter().peekable();
             }

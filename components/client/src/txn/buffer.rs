@@ -163,6 +163,13 @@ impl Buffer {
         self.entries.iter()
     }
 
+    /// Whether a read of the range might differ from the snapshot's.
+    pub(super) fn has_writes_in(&self, range: &KeyRange) -> bool {
+        let mut entries = self.entries.range::<Bytes, _>(bounds(range));
+        entries.any(|(_, entry)| entry.is_written || !entry.is_exclusive())
+            || self.deleted.gaps(range) != std::slice::from_ref(range)
+    }
+
     fn present_in<'a>(&'a self, range: &'a KeyRange) -> impl DoubleEndedIterator<Item = &'a Bytes> {
         self.present.range::<Bytes, _>(bounds(range))
     }

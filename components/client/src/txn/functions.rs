@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
-use esker_model::KeyRange;
+use esker_model::{Feature, KeyRange};
 use esker_rpc::convert::end_key;
 use esker_rpc::limits::MAX_ARGUMENT_BYTES;
 use esker_rpc::proto::functionpb::{CallRequest, CallResponse};
@@ -135,7 +135,9 @@ impl Results {
         Results::of(responses.try_flatten())
     }
 
-    fn of(results: impl Stream<Item = Result<Bytes, ClientError>> + Send + 'static) -> Self {
+    pub(super) fn of(
+        results: impl Stream<Item = Result<Bytes, ClientError>> + Send + 'static,
+    ) -> Self {
         Results { results: results.boxed(), error: None }
     }
 
@@ -227,6 +229,7 @@ impl Parts {
     async fn next_results(&mut self) -> Result<Option<Vec<Bytes>>, ClientError> {
         let job = Arc::clone(&self.job);
         let kv = &job.snapshot.client.kv;
+        job.snapshot.client.require(Feature::Functions).await?;
         loop {
             while self.running.len() < MAX_CONCURRENT_PARTS
                 && let Some(left) = self.unstarted.left.clone()

@@ -1,5 +1,6 @@
 //! The state of a transaction until its commit: its snapshot, its reads, its writes and its locks.
 
+mod functions;
 mod reads;
 mod writes;
 

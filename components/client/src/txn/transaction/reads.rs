@@ -104,7 +104,7 @@ impl Transaction {
     }
 
     /// The newest commit that the transaction's locks have seen, if it is after its start.
-    fn newer(&self) -> Result<Option<Newer>, ClientError> {
+    pub(super) fn newer(&self) -> Result<Option<Newer>, ClientError> {
         self.locks.as_ref().map_or(Ok(None), Locks::newer)
     }
 

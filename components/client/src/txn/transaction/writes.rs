@@ -307,15 +307,6 @@ impl Transaction {
     /// Fails unless every node of the cluster supports a feature.
     async fn require(&self, feature: Feature) -> Result<(), ClientError> {
         consume_budget().await;
-        let kv = &self.client().kv;
-        if kv.placement().features().allows(feature) {
-            return Ok(());
-        }
-        let refresh = kv.call_placement(kv.placement().refresh_features(Duration::ZERO));
-        Box::pin(self.operation().run(refresh)).await?;
-        let allowed = kv.placement().features().require(feature);
-        allowed.map_err(|refusal| {
-            ClientError::new(ErrorKind::IncompatibleVersion, refusal.to_string())
-        })
+        self.client().require(feature).await
     }
 }
