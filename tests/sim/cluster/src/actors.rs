@@ -210,6 +210,7 @@ impl Client<'_> {
             Actor::FollowerRead => self.follower_read().await,
             Actor::HotKeys(hot_keys) => self.read_hot_keys(hot_keys).await,
             Actor::Transact { workload, pause_ms } => self.transact(workload, pause_ms).await,
+            Actor::Play(role) => self.play(role).await,
             Actor::CollectCarelessly { pause_ms } => self.collect_carelessly(pause_ms).await,
             Actor::Collect { pause_ms } => self.collect(pause_ms).await,
             Actor::BackUp(task) => self.back_up(task).await,

@@ -6,7 +6,7 @@
 //!
 //! | keys | what a restore must bring back |
 //! |---|---|
-//! | of the workloads | a snapshot at its timestamp, which joins the history of transactions as a read |
+//! | of the workloads and programs | a snapshot at its timestamp, which joins the history of transactions as a read |
 //! | raw | a value that each key had while the backup ran, which joins the key's history as a read |
 //! | abandoned secondaries | their values, although nobody had resolved their locks |
 //! | of the sequence | every write acknowledged before the backup; with `--consistent`, no gap below a later one |
@@ -20,7 +20,8 @@ use esker_backup::object_store::memory::InMemory;
 use esker_backup::{Location, RestoreOptions, restore};
 use esker_client::bulk::{BulkClient, Entry, Family, KeyModes, Space};
 use esker_client::{KvClient, TxnClient};
-use esker_histories::Workload;
+use esker_histories::attempt::{Attempt, Found, Op};
+use esker_histories::{Workload, program};
 use esker_histories::history::{Moment, Outcome, Record, Value};
 use esker_model::{KeyRange, Timestamp};
 
@@ -31,8 +32,6 @@ use crate::world::{Environment, World};
 
 /// The host of the client that restores the backups at the end.
 const HOST: Host = Host(CLIENTS + 88);
-/// A scan limit that no run reaches.
-const MAX_PAIRS: u32 = 100_000;
 
 /// The prefixes of the sequence: raw keys that one writer puts in order, rotating through these
 /// parts. They begin with `t`, like the other keys that are not in the history.
@@ -84,16 +83,19 @@ pub fn sequence_key(number: u64) -> Bytes {
     format!("{}{number:05}", SEQUENCE_PARTS[number as usize % SEQUENCE_PARTS.len()]).into()
 }
 
-/// Scans a range, and returns its transactional pairs and its raw pairs.
-pub async fn contents(
-    client: &TxnClient,
-    range: &KeyRange,
-) -> esker_backup::Result<(Pairs, Pairs)> {
-    let (start, end) = (range.start().clone(), range.end().cloned().unwrap_or_default());
-    let snapshot = client.snapshot(client.timestamp().await?);
-    let txn = snapshot.scan(start.clone(), end.clone(), MAX_PAIRS).await?;
-    let raw = client.kv().scan(start, end, MAX_PAIRS).await?;
-    Ok((txn.into_iter().collect(), raw.into_iter().collect()))
+/// The pairs of a range.
+pub struct Contents {
+    pub txn: Pairs,
+    pub raw: Pairs,
+    /// The timestamp at which the transactional pairs were read.
+    read_at: Timestamp,
+}
+
+pub async fn contents(client: &TxnClient, range: &KeyRange) -> esker_backup::Result<Contents> {
+    let read_at = client.timestamp().await?;
+    let txn = client.snapshot(read_at).range(range).to_vec().await?.into_iter().collect();
+    let raw = client.kv().range(range).to_vec().await?.into_iter().collect();
+    Ok(Contents { txn, raw, read_at })
 }
 
 /// Removes the marks of unfinished restores. Their fences would keep backups, watches and the next restore out.
@@ -108,7 +110,8 @@ pub async fn end_restores(client: &TxnClient) -> esker_backup::Result<()> {
 /// Deletes all keys of a range, and the marks of unfinished restores.
 pub async fn clear(client: &TxnClient, range: &KeyRange) -> esker_backup::Result<()> {
     end_restores(client).await?;
-    let ((txn, raw), bulk) = (contents(client, range).await?, BulkClient::new(client.clone()));
+    let Contents { txn, raw, .. } = contents(client, range).await?;
+    let bulk = BulkClient::new(client.clone());
     for (space, pairs) in [(Space::Txn, txn), (Space::Raw(Family::Default), raw)] {
         bulk.ingest(space, pairs.into_keys().map(Entry::delete).collect(), KeyModes::Ignore)
             .await?;
@@ -128,15 +131,15 @@ pub async fn conclude(world: &mut World) {
         for taken in complete {
             let mut options = RestoreOptions::default();
             options.id = Some(taken.id.clone());
-            let (txn, raw) = restored(&client, &location, &options).await?;
-            record_snapshot(&env, &txn, taken.begun.moment, taken.timestamp);
-            if let Err(what) = check(&env, &taken.begun, &txn, &raw) {
+            let found = restored(&client, &location, &options).await?;
+            record_snapshot(&env, &found, taken.begun.moment, taken.timestamp);
+            if let Err(what) = check(&env, &taken.begun, &found.txn, &found.raw) {
                 env.journal.violated(RESTORES, format!("backup {}: {what}", taken.id));
             }
             env.journal.count("backups restored");
             if let Some(at) = commit_between(&env, previous, &taken) {
                 options.at = Some(at);
-                record_snapshot(&env, &restored(&client, &location, &options).await?.0, 0, at);
+                record_snapshot(&env, &restored(&client, &location, &options).await?, 0, at);
                 env.journal.count("restores between two backups");
             }
             previous = taken.timestamp;
@@ -152,7 +155,7 @@ async fn restored(
     client: &TxnClient,
     location: &Location,
     options: &RestoreOptions,
-) -> esker_backup::Result<(Pairs, Pairs)> {
+) -> esker_backup::Result<Contents> {
     clear(client, &KeyRange::all()).await?;
     Box::pin(restore(client, location, options)).await?;
     contents(client, &KeyRange::all()).await
@@ -162,8 +165,10 @@ async fn restored(
 /// before it.
 fn commit_between(env: &Environment, previous: Timestamp, taken: &Taken) -> Option<Timestamp> {
     let history = env.transactions.lock();
-    let commits = history.records.iter().filter_map(|record| match record.outcome {
-        Outcome::Committed(at) if record.id.is_multiple_of(2) => Some(at),
+    let records = history.records.iter().map(|record| (record.id, record.outcome));
+    let attempts = history.attempts.iter().map(|attempt| (attempt.id, attempt.outcome));
+    let commits = records.chain(attempts).filter_map(|(id, outcome)| match outcome {
+        Outcome::Committed(at) if id.is_multiple_of(2) => Some(at),
         Outcome::Committed(at) => Some(at.previous()),
         _ => None,
     });
@@ -172,8 +177,20 @@ fn commit_between(env: &Environment, previous: Timestamp, taken: &Taken) -> Opti
 }
 
 /// Adds restored keys to the history of transactions, as a read of all of them at a timestamp.
-fn record_snapshot(env: &Environment, restored: &Pairs, began: Moment, at: Timestamp) {
-    let mut history = env.transactions.lock();
+fn record_snapshot(env: &Environment, contents: &Contents, began: Moment, at: Timestamp) {
+    let (mut history, restored) = (env.transactions.lock(), &contents.txn);
+    if !history.attempts.is_empty() {
+        let range = program::all_keys();
+        let rows = restored.clone().into_iter().filter(|(key, _)| range.contains(key)).collect();
+        let attempt = Attempt {
+            restored_at: Some(contents.read_at),
+            ops: vec![Op::Read { range, found: Found::Rows(rows), is_protected: false }],
+            outcome: Outcome::Read,
+            ..Attempt::new(history.fresh_id(), began, at)
+        };
+        env.journal.trace("restore", &attempt);
+        history.end_attempt(attempt);
+    }
     for workload in Workload::ALL {
         let written = history.of(workload).flat_map(|record| record.writes.keys().cloned());
         let mut keys: BTreeSet<String> = written.collect();

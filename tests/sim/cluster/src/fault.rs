@@ -147,6 +147,27 @@ pub enum Fault {
     PlacementLeader(LeaderFault),
 }
 
+impl Fault {
+    /// The position by which the fault names a region, if it does.
+    pub fn position_mut(&mut self) -> Option<&mut usize> {
+        match self {
+            Fault::Split { position }
+            | Fault::Merge { position }
+            | Fault::MoveReplicas { position, .. }
+            | Fault::Transfer { position, .. }
+            | Fault::AddReplica { position, .. }
+            | Fault::RemoveReplica { position, .. }
+            | Fault::SwapReplicas { position, .. }
+            | Fault::PlaceWitness { position, .. }
+            | Fault::Check { position }
+            | Fault::FillLeader { position }
+            | Fault::AlterReplica { position, .. }
+            | Fault::LoseMajority { position, .. } => Some(position),
+            _ => None,
+        }
+    }
+}
+
 impl fmt::Display for Fault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

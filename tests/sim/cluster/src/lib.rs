@@ -15,6 +15,8 @@
 //! - the history of every key is linearizable ([`history`]); scans, times to live, timestamps and
 //!   ids are as promised ([`actors`]);
 //! - transactions have snapshot isolation, and leave no lock that cannot be resolved ([`transactions`]);
+//! - in [plans of their own](plan::Plan::serializable), transactions with range reads, range deletions,
+//!   operands, versionstamps and expiring rows are strictly serializable;
 //! - with [observers](plan::Plan::with_observers), a watcher's replayed state equals the cluster's
 //!   data;
 //! - no safe point is in the future, or passes an unresolved lock ([`safe_points`]);

@@ -439,6 +439,7 @@ impl Machine {
         let storage = open_storage(handle.clone(), placement.clone(), ReadLimits::default());
         // Some stores keep pessimistic locks in memory, and lose them.
         let storage = storage.on_one_thread().with_volatile_locks(id.0.is_multiple_of(2));
+        let storage = storage.with_functions(&crate::transactions::functions());
         self.tasks.spawn(storage.clone().run_background_tasks());
         self.store_slot.open(Arc::new(storage.clone()));
         let loading = storage.clone();

@@ -43,6 +43,9 @@ struct Arguments {
     /// Adds clients that watch and back up all keys, and check their copies
     #[arg(long)]
     observers: bool,
+    /// Runs serializable transactions with every operation, instead of the usual clients
+    #[arg(long, conflicts_with = "observers")]
+    serializable: bool,
     /// How many seeds run at once [default: one for each core]
     #[arg(long)]
     threads: Option<usize>,
@@ -55,6 +58,13 @@ struct Arguments {
     /// A deliberate bug to plant, in a build with the feature `mutants`
     #[arg(long, hide = true)]
     bug: Option<String>,
+}
+
+impl Arguments {
+    fn job(&self, seed: u64) -> Job {
+        let Arguments { observers, serializable, .. } = *self;
+        Job { observers, serializable, bug: self.bug.clone(), ..Job::of(seed) }
+    }
 }
 
 fn main() -> ExitCode {
@@ -88,7 +98,7 @@ fn run_one(arguments: &Arguments, seed: u64) -> io::Result<bool> {
         faults: arguments.without_faults.iter().copied().collect(),
         actors: arguments.without_actors.iter().copied().collect(),
     };
-    let job = Job { seed, omissions, observers: arguments.observers, bug: arguments.bug.clone() };
+    let job = Job { omissions, ..arguments.job(seed) };
     let mut out = io::stdout().lock();
     let plan = job.plan().map_err(io::Error::other)?;
     if arguments.trace {
@@ -121,11 +131,7 @@ fn run_many(arguments: &Arguments) -> io::Result<bool> {
     runner.keep_going = arguments.all;
     let last = arguments.from.saturating_add(arguments.seeds);
     let jobs: Vec<Job> = (arguments.from..last)
-        .map(|seed| Job {
-            observers: arguments.observers,
-            bug: arguments.bug.clone(),
-            ..Job::of(seed)
-        })
+        .map(|seed| arguments.job(seed))
         .collect();
     let (begin, mut progress) = (Instant::now(), Progress::default());
     let result =

@@ -1,13 +1,14 @@
 //! The plan that a seed generates: the cluster, its clients and its faults.
 
 mod observers;
+mod serializable;
 mod transactions;
 
 use std::collections::BTreeSet;
 use std::fmt;
 use std::time::Duration;
 
-use esker_histories::Workload;
+use esker_histories::{Role, Workload};
 use esker_raftstore::{LoadLimits, RegionSizes};
 use rand::seq::{IndexedRandom as _, SliceRandom as _};
 use rand::{RngExt as _, SeedableRng as _};
@@ -42,6 +43,8 @@ pub enum Actor {
         workload: Workload,
         pause_ms: u64,
     },
+    /// Runs programs of serializable transactions.
+    Play(Role),
     /// Collects the garbage of transactions. The safe point trails by about one pause.
     Collect {
         pause_ms: u64,
@@ -164,6 +167,8 @@ pub struct Plan {
     pub length_ms: u64,
     /// Whether faults happen one at a time, and each outcome is checked: see [`crate::scenario`].
     pub is_scenario: bool,
+    /// Whether it is a plan of [serializable](Self::serializable) transactions.
+    pub is_serializable: bool,
     /// Whether it has [observers](Self::with_observers).
     pub observers: bool,
     /// The deliberate bug that is planted in the simulated code.
@@ -245,6 +250,7 @@ impl Plan {
             faults: faults.collect(),
             length_ms: LENGTH_MS,
             is_scenario: true,
+            is_serializable: false,
             observers: false,
             #[cfg(feature = "mutants")]
             bug: None,
@@ -370,6 +376,7 @@ impl Plan {
             faults: Vec::new(),
             length_ms: LENGTH_MS,
             is_scenario: false,
+            is_serializable: false,
             observers: false,
             #[cfg(feature = "mutants")]
             bug: None,
@@ -669,7 +676,7 @@ impl fmt::Display for Plan {
         for (number, actor) in actors {
             writeln!(f, "client {} actor {number} {actor:?}", self.program(*number) + 1)?;
         }
-        let whole = Plan::of(*seed);
+        let whole = if self.is_serializable { Plan::serializable(*seed) } else { Plan::of(*seed) };
         let numbers = whole.faults.iter().enumerate().filter(|(_, fault)| faults.contains(fault));
         for (number, (at, fault)) in numbers {
             writeln!(f, "fault {number:>3} at {:>2}.{:03} {fault}", at / 1_000, at % 1_000)?;

@@ -39,7 +39,7 @@ pub struct Outcome {
     pub violation: Option<Violation>,
     /// The hash of the trace.
     pub hash: u64,
-    /// The number of operations on raw keys.
+    /// The number of operations on raw keys, and of attempts at programs.
     pub operations: usize,
     /// How often each kind of event happened.
     pub counts: Counts,
@@ -157,7 +157,7 @@ async fn execute(plan: &Plan, root: &std::path::Path, journal: &Journal) -> (usi
     let regions = converge(&mut world, journal).await;
     let converged_after = faults_ended.elapsed();
     let history = world.env.history.clone();
-    let operations = history.lock().operations();
+    let operations = history.lock().operations() + world.env.transactions.lock().attempts.len();
     if regions.is_some() {
         journal.trace("settle", format_args!("converged after {converged_after:?}"));
         serve(&mut world, journal, SERVE_TIMEOUT).await;

@@ -41,6 +41,8 @@ pub struct Job {
     pub omissions: Omissions,
     /// See [`Plan::with_observers`].
     pub observers: bool,
+    /// See [`Plan::serializable`]. Such a plan chooses its own observers.
+    pub serializable: bool,
     /// The name of a deliberate bug to plant.
     pub bug: Option<String>,
 }
@@ -58,7 +60,7 @@ pub struct Report {
 
 impl Job {
     pub fn of(seed: u64) -> Job {
-        Job { seed, omissions: Omissions::default(), observers: false, bug: None }
+        Job { seed, omissions: Omissions::default(), observers: false, serializable: false, bug: None }
     }
 
     /// A job for this seed, with observers.
@@ -66,8 +68,16 @@ impl Job {
         Job { observers: true, ..Job::of(seed) }
     }
 
+    /// A job for this seed's plan of serializable transactions.
+    pub fn serializable(seed: u64) -> Job {
+        Job { serializable: true, ..Job::of(seed) }
+    }
+
     /// Its plan without omissions.
     pub fn whole_plan(&self) -> Plan {
+        if self.serializable {
+            return Plan::serializable(self.seed);
+        }
         let plan = Plan::of(self.seed);
         if self.observers { plan.with_observers() } else { plan }
     }
@@ -101,6 +111,9 @@ impl Job {
         }
         if self.observers {
             arguments.push("--observers".to_owned());
+        }
+        if self.serializable {
+            arguments.push("--serializable".to_owned());
         }
         if let Some(bug) = &self.bug {
             arguments.extend(["--bug".to_owned(), bug.clone()]);

@@ -10,9 +10,11 @@ use esker_client::{KvClient, TxnClient};
 use esker_engine::Cf;
 use esker_histories::check::{self, invariants};
 use esker_histories::workload::PREFIX;
-use esker_histories::{Session, Workload};
-use esker_model::memcomparable;
+use esker_histories::{Session, Workload, program};
+use esker_model::{Timestamp, memcomparable};
+use esker_storage::Functions;
 
+use crate::clock::EPOCH_MS;
 use crate::history::{short, text};
 use crate::network::{CLIENTS, Host};
 use crate::operator::connect;
@@ -36,6 +38,26 @@ pub fn positions(workloads: &[Workload]) -> Vec<Bytes> {
         positions.extend(among);
     }
     positions
+}
+
+/// The stored keys at which the operator splits and moves the regions of programs. Some lie among the
+/// versionstamps of a run, so that the queue's tail crosses from one region into the next.
+pub fn program_positions() -> Vec<Bytes> {
+    let stamps = [6_000, 9_000, 12_000].map(|ms| Timestamp::new(EPOCH_MS.unsigned_abs() + ms, 0));
+    let keys = program::split_keys().into_iter().chain(stamps.map(program::stamp_prefix));
+    keys.map(|key| memcomparable::encode(&key)).collect()
+}
+
+/// The functions that every store registers.
+pub fn functions() -> Functions {
+    let mut functions = Functions::default();
+    functions.insert(program::FUNCTION, |call| {
+        while let Some((key, value)) = call.next_row() {
+            call.emit(program::encode_row(&key, &value));
+        }
+        Ok(())
+    });
+    functions
 }
 
 /// Resolves all locks, reads every key for the history, and audits the safe points.

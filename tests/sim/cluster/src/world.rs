@@ -109,7 +109,11 @@ impl World {
             members: 0,
             stores: 0,
             limits: plan.limits,
-            further_positions: crate::transactions::positions(&plan.workloads),
+            further_positions: if plan.is_serializable {
+                crate::transactions::program_positions()
+            } else {
+                crate::transactions::positions(&plan.workloads)
+            },
             least_voters,
             operator,
             pending_wal_fault: None,

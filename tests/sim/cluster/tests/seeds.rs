@@ -67,6 +67,30 @@ const OBSERVED: [&str; 7] = [
     "gaps announced",
 ];
 
+/// The number of seeds in the short test of serializable transactions, and the events that must occur
+/// in them.
+const SERIALIZABLE_SEEDS: u64 = 5;
+const SERIALIZABLE: [&str; 18] = [
+    "committed: protected gets",
+    "committed: protected scans",
+    "committed: unprotected reads",
+    "committed: key locks",
+    "committed: range locks",
+    "committed: range deletions",
+    "committed: operands",
+    "committed: versionstamps",
+    "committed: expiring puts",
+    "programs failed: Conflict",
+    "programs settled: committed",
+    "programs settled: failed",
+    "runs repeated",
+    "snapshot counts",
+    "snapshot function calls",
+    "safe points set",
+    "resolved timestamps checked",
+    "backups restored",
+];
+
 fn program() -> PathBuf {
     PathBuf::from(env!("CARGO_BIN_EXE_esker-simulator"))
 }
@@ -97,6 +121,27 @@ fn observers_have_what_the_cluster_has() {
 #[ignore = "long"]
 fn observers_of_two_thousand_clusters_have_what_these_have() {
     run_observed(2_000);
+}
+
+#[test]
+fn transactions_with_every_operation_are_strictly_serializable() {
+    run_serializable(SERIALIZABLE_SEEDS);
+}
+
+#[test]
+#[ignore = "long"]
+fn the_transactions_of_three_hundred_clusters_are_strictly_serializable() {
+    run_serializable(300);
+}
+
+fn run_serializable(count: u64) {
+    let (seeds, counts) = run(count, Job::serializable);
+    for what in SERIALIZABLE.iter().filter(|_| seeds >= SERIALIZABLE_SEEDS) {
+        assert!(counts.contains_key(*what), "no {what} in {seeds} seeds");
+    }
+    // The checker passes over the keys of such a transaction.
+    let unknowable = counts.get("programs settled: unknowable").copied().unwrap_or(0);
+    assert!(unknowable <= seeds.div_ceil(10), "{unknowable} unknown outcomes in {seeds} seeds");
 }
 
 fn run_seeds(count: u64) {
@@ -133,7 +178,7 @@ fn run(count: u64, job: fn(u64) -> Job) -> (u64, Counts) {
                  esker-simulator -- --from {} --seeds 1{}",
                 job.seed,
                 job.seed,
-                if job.observers { " --observers" } else { "" }
+                job.arguments()[2..].iter().map(|flag| format!(" {flag}")).collect::<String>()
             );
         }
     }
@@ -142,18 +187,18 @@ fn run(count: u64, job: fn(u64) -> Job) -> (u64, Counts) {
 #[test]
 fn a_seed_replays_word_for_word() {
     // Seed 12 is a scenario.
-    replay([3, 12]);
+    replay([Job::of(3), Job::of(12), Job::serializable(1)]);
 }
 
 #[test]
 #[ignore = "long"]
 fn more_seeds_replay_word_for_word() {
-    replay([4, 16]);
+    replay([Job::of(4), Job::of(16), Job::serializable(3)]);
 }
 
-fn replay(seeds: [u64; 2]) {
-    for seed in seeds {
-        let run = || Job::of(seed).run(&program()).expect("a process");
-        assert_eq!(run(), run(), "seed {seed}");
+fn replay(jobs: [Job; 3]) {
+    for job in jobs {
+        let run = || job.run(&program()).expect("a process");
+        assert_eq!(run(), run(), "{job:?}");
     }
 }

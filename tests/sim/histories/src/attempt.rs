@@ -71,6 +71,22 @@ pub enum Op {
 }
 
 impl Op {
+    /// The kind of operation, for the counts of a history.
+    pub(crate) fn name(&self) -> &'static str {
+        match self {
+            Op::Read { is_protected: false, .. } => "unprotected reads",
+            Op::Read { range, .. } if *range == point(range.start()) => "protected gets",
+            Op::Read { .. } => "protected scans",
+            Op::Lock(range) if *range == point(range.start()) => "key locks",
+            Op::Lock(_) => "range locks",
+            Op::Put { ttl: Some(_), .. } => "expiring puts",
+            Op::Put { .. } | Op::Delete(_) => "puts and deletes",
+            Op::Apply(..) => "operands",
+            Op::DeleteRange(_) => "range deletions",
+            Op::Enqueue(_) => "versionstamps",
+        }
+    }
+
     /// The one key that this operation writes, if the client knows it.
     pub fn written_key(&self) -> Option<&Bytes> {
         match self {
@@ -111,6 +127,8 @@ pub struct Attempt {
     pub start_ts: Timestamp,
     /// The snapshot of a pessimistic transaction may be later than its start.
     pub is_pessimistic: bool,
+    /// Whether `TxnClient::run` may have locked keys for it.
+    pub has_unrecorded_locks: bool,
     /// For a restored backup: the timestamp at which it was read. It lacks the rows that had expired
     /// by then.
     pub restored_at: Option<Timestamp>,
@@ -127,6 +145,7 @@ impl Attempt {
             ended: began,
             start_ts,
             is_pessimistic: false,
+            has_unrecorded_locks: false,
             restored_at: None,
             ops: Vec::new(),
             outcome: Outcome::Failed,
@@ -138,6 +157,11 @@ impl Attempt {
             Outcome::Committed(commit_ts) => Some(commit_ts),
             _ => None,
         }
+    }
+
+    /// Whether it has neither written nor locked anything.
+    pub fn is_read_only(&self) -> bool {
+        !self.has_unrecorded_locks && self.ops.iter().all(|op| matches!(op, Op::Read { .. }))
     }
 
     /// Whether it has locked all of a range.

@@ -7,6 +7,7 @@ use std::fmt;
 use std::time::Duration;
 
 use bytes::Bytes;
+use esker_client::txn::Snapshot;
 use esker_model::Timestamp;
 
 use crate::attempt::Attempt;
@@ -155,6 +156,14 @@ impl fmt::Display for Outcome {
     }
 }
 
+/// An attempt that is committing, or whose outcome is still to be found out.
+pub(crate) struct Unsettled {
+    /// The key by which it can be settled, once its client has stopped waiting for the commit.
+    pub key: Option<Bytes>,
+    /// The snapshot at its start, which keeps garbage collection from removing its records.
+    pub hold: Snapshot,
+}
+
 /// The observations of all clients of one cluster.
 #[derive(Default)]
 pub struct History {
@@ -162,6 +171,10 @@ pub struct History {
     pub records: Vec<Record>,
     /// The attempts at programs.
     pub attempts: Vec<Attempt>,
+    /// The attempts without an outcome, by their indexes.
+    pub(crate) unsettled: BTreeMap<usize, Unsettled>,
+    /// Whether the stores have the [function](crate::program::FUNCTION) of the programs.
+    pub has_function: bool,
     /// Responses that are wrong in any history, such as a scan that is out of order.
     pub nonsense: Vec<String>,
     /// How often each kind of event occurred. Tests check these counts, because a run proves
@@ -187,6 +200,11 @@ impl History {
     /// Call this before requesting a safe point.
     pub fn record_safe_point(&mut self, point: Timestamp) {
         self.safe_point = self.safe_point.max(point);
+    }
+
+    /// Lowers a safe point, so that every unknown outcome can still be settled.
+    pub fn limit_safe_point(&self, point: Timestamp) -> Timestamp {
+        self.unsettled.values().map(|it| it.hold.timestamp().previous()).fold(point, Timestamp::min)
     }
 
     /// The greatest safe point that any client has requested.

@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use esker_model::KeyRange;
+use esker_model::{KeyRange, Timestamp};
 use rand::RngExt as _;
 use rand::seq::IndexedRandom as _;
 use rand_chacha::ChaCha8Rng;
@@ -21,6 +21,8 @@ const KEYS_PER_TABLE: usize = 6;
 pub const QUEUE: &str = "v/queue/";
 /// The key that holds the last key that the consumers of the queue have taken.
 pub const CURSOR: &str = "v/position";
+/// The name of the registered function, which emits every row by [`encode_row`].
+pub const FUNCTION: &str = "rows";
 /// The share of programs that stay within one table, and so mostly within one region.
 const LOCAL: f64 = 0.6;
 
@@ -61,10 +63,11 @@ pub(crate) struct ScanStep {
 pub(crate) enum Step {
     Get { keys: Vec<Bytes>, is_validated: bool },
     Scan { scan: ScanStep, is_validated: bool },
+    Count(KeyRange),
     GetForUpdate(Bytes),
     AddReadConflict(KeyRange),
     LockRange(KeyRange),
-    Put { key: Bytes, is_counter: bool, ttl: Option<Duration> },
+    Put { key: Bytes, ttl: Option<Duration> },
     Delete(Bytes),
     Apply(Bytes, Operand),
     DeleteRange(KeyRange),
@@ -86,12 +89,34 @@ pub fn queue() -> KeyRange {
     between(QUEUE, "v/queue0")
 }
 
+/// The common prefix of the queue's keys that are committed at a timestamp.
+pub fn stamp_prefix(commit_ts: Timestamp) -> Bytes {
+    /// The type code of a versionstamp in the tuple encoding.
+    const VERSIONSTAMP: u8 = 0x33;
+    [QUEUE.as_bytes(), &[VERSIONSTAMP], &commit_ts.0.to_be_bytes()].concat().into()
+}
+
 fn key(index: usize) -> Bytes {
     format!("v/{}/{}", index / KEYS_PER_TABLE, index % KEYS_PER_TABLE).into()
 }
 
 fn is_counter(index: usize) -> bool {
     index % 3 == 1
+}
+
+/// Whether every value of this key is an integer.
+pub(crate) fn is_counter_key(other: &[u8]) -> bool {
+    (0..TABLES * KEYS_PER_TABLE).any(|index| is_counter(index) && key(index) == other)
+}
+
+/// A row as a result of [`FUNCTION`].
+pub fn encode_row(key: &[u8], value: &[u8]) -> Vec<u8> {
+    [&[key.len() as u8], key, value].concat()
+}
+
+pub(crate) fn decode_row(result: &Bytes) -> (Bytes, Bytes) {
+    let end = 1 + usize::from(result[0]);
+    (result.slice(1..end), result.slice(end..))
 }
 
 /// The keys at which regions should be split: first the tables' bounds, and then keys within them.
@@ -231,21 +256,21 @@ impl Generator<'_> {
                 Step::Get { keys, is_validated }
             }
             10 => Step::AddReadConflict(self.scan().range),
+            11 => Step::Count(self.scan().range),
             _ => Step::Scan { scan: self.scan(), is_validated },
         }
     }
 
     fn write(&mut self) -> Step {
-        let index = self.index();
-        let (key, is_counter) = (key(index), is_counter(index));
+        let key = key(self.index());
         let ttl = match self.rng.random_range(0..20) {
             0..4 => return Step::Delete(key),
-            4..7 if !is_counter => Some(Duration::from_millis(self.rng.random_range(20..600))),
+            4..7 => Some(Duration::from_millis(self.rng.random_range(20..600))),
             // This row outlives the run, and its backups.
-            7 if !is_counter => Some(Duration::from_hours(24 * 365)),
+            7 => Some(Duration::from_hours(24 * 365)),
             _ => None,
         };
-        Step::Put { key, is_counter, ttl }
+        Step::Put { key, ttl }
     }
 
     fn operand(&mut self) -> Step {

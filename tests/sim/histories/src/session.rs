@@ -5,6 +5,9 @@
 //! by gets, a batch get or a scan, at a new or an old timestamp, and from leaders, from followers
 //! or as a stale read.
 
+mod interpreter;
+mod programs;
+
 use std::future::{Future, poll_fn};
 use std::pin::pin;
 use std::sync::Arc;
@@ -12,7 +15,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
-use esker_client::txn::{Snapshot, Transaction, TxnOptions};
+use esker_client::txn::{Isolation, Snapshot, Transaction, TxnOptions};
 use esker_client::{ClientError, TxnClient};
 use esker_model::Timestamp;
 use parking_lot::Mutex;
@@ -53,12 +56,17 @@ pub struct Session {
     rng: ChaCha8Rng,
     /// The safe point of the session's next garbage collection.
     safe_point: Option<Timestamp>,
+    /// The indexes of its attempts that it has yet to settle.
+    unsettled: Vec<usize>,
+    /// The last key of the queue that it has polled.
+    cursor: Option<Bytes>,
 }
 
 impl Session {
     /// The seed determines all of the session's random choices.
     pub fn new(client: TxnClient, history: Arc<Mutex<History>>, seed: u64) -> Session {
-        Session { client, history, rng: ChaCha8Rng::seed_from_u64(seed), safe_point: None }
+        let rng = ChaCha8Rng::seed_from_u64(seed);
+        Session { client, history, rng, safe_point: None, unsettled: Vec::new(), cursor: None }
     }
 
     /// Runs one transaction, or reads one snapshot. Returns a line for the log.
@@ -77,6 +85,7 @@ impl Session {
     /// Collects garbage up to the time at which the previous call ended, so the pause between two
     /// calls sets the lag of the safe point. Returns a line for the log.
     pub async fn collect(&mut self) -> String {
+        self.safe_point = self.safe_point.map(|point| self.history.lock().limit_safe_point(point));
         self.history.lock().record_safe_point(self.safe_point.unwrap_or_default());
         let line = match self.safe_point {
             None => "nothing to collect".to_owned(),
@@ -101,8 +110,12 @@ impl Session {
     /// # Errors
     /// The first request that fails.
     pub async fn conclude(&mut self) -> Result<(), ClientError> {
+        self.settle_all().await?;
         let (began, now) = self.now().await?;
         self.client.resolve_locks(now).await?;
+        if !self.history.lock().attempts.is_empty() {
+            self.read_all_keys().await?;
+        }
         for workload in Workload::ALL {
             let mut keys: Vec<String> = {
                 let history = self.history.lock();
@@ -239,22 +252,29 @@ impl Session {
         values
     }
 
-    async fn transact(&mut self, workload: Workload) -> Result<String, ClientError> {
+    /// Draws the options of a snapshot-isolated transaction, and names its commit protocol.
+    fn options(&mut self) -> (&'static str, TxnOptions) {
         let (commit, async_commit, one_phase) = [
             ("two phases", false, false),
             ("async", true, false),
             ("one phase or two", false, true),
             ("one phase or async", true, true),
         ][self.rng.random_range(0..4)];
-        let pessimistic = self.rng.random_bool(0.5);
         let options = TxnOptions {
-            pessimistic,
+            isolation: Isolation::Snapshot,
+            pessimistic: self.rng.random_bool(0.5),
             async_commit,
             one_phase,
             causal: self.rng.random_bool(0.25),
             lock_ttl: LOCK_TTL,
             lock_wait: LOCK_WAIT,
         };
+        (commit, options)
+    }
+
+    async fn transact(&mut self, workload: Workload) -> Result<String, ClientError> {
+        let (commit, options) = self.options();
+        let pessimistic = options.pessimistic;
         let began = self.history.lock().now();
         let mut txn = self.client.begin(options).await?;
         let mut record = self.record(workload, began, txn.start_ts());

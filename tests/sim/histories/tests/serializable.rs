@@ -8,7 +8,7 @@ use esker_histories::check::serializable::{
     CURRENT, NO_CYCLE, ONE_WRITER, OPERANDS, SNAPSHOT, STAMPS, check,
 };
 use esker_histories::history::Outcome;
-use esker_histories::program::{QUEUE, queue};
+use esker_histories::program::{queue, stamp_prefix};
 use esker_model::{KeyRange, Timestamp};
 
 /// A history whose attempts overlap in time unless `then` separates them. Times are milliseconds.
@@ -210,6 +210,8 @@ fn a_row_expires_on_time_and_its_expiry_outdates_a_read() {
     let row = Op::Put { key: "x".into(), value: "1".into(), ttl };
     let written = || history().commit(20, [row.clone()], 20);
     written().read(119, [get("x", "1")]).read(120, [absent("x")]).is_legal();
+    written().commit(30, [add("x", 1)], 40).read(120, [get("x", "2")]).breaks(SNAPSHOT);
+    written().commit(110, [add("x", 5)], 130).read(500, [get("x", "5")]).is_legal();
     written().read(119, [absent("x")]).breaks(SNAPSHOT);
     written().read(120, [get("x", "1")]).breaks(SNAPSHOT);
     written().commit(110, [get("x", "1"), put("y", "2")], 130).breaks(CURRENT);
@@ -219,8 +221,7 @@ fn a_row_expires_on_time_and_its_expiry_outdates_a_read() {
 fn an_item_of_the_queue_appears_once_at_its_commit_timestamp() {
     let items = |items: &[(u64, u8, &'static str)]| {
         let row = |(commit, nth, value): &(u64, u8, &'static str)| {
-            let stamp = at(*commit).0.to_be_bytes();
-            let key = [QUEUE.as_bytes(), &[0x33], &stamp, &[0, 0, 0, *nth]].concat();
+            let key = [&stamp_prefix(at(*commit))[..], &[0, 0, 0, *nth]].concat();
             (Bytes::from(key), Bytes::from(*value))
         };
         let found = Found::Rows(items.iter().map(row).collect());

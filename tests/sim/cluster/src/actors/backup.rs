@@ -241,7 +241,8 @@ impl Client<'_> {
                 Err(_) => self.trace("kills a restore"),
             }
         }
-        let (found, expected) = (contents(&client, &range).await?, (txn, raw));
+        let found = contents(&client, &range).await?;
+        let (found, expected) = ((found.txn, found.raw), (txn, raw));
         if found != expected {
             self.violated(RESTORES, format!("{found:?} at {:?}, for {expected:?}", options.at));
         }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use esker_client::TxnClient;
-use esker_histories::{Session, Workload};
+use esker_histories::{Role, Session, Workload};
 use rand::RngExt as _;
 
 use super::Client;
@@ -14,6 +14,7 @@ impl Client<'_> {
         self.session.get_or_insert_with(|| {
             let history = self.work.env.transactions.clone();
             history.lock().gc_life_time = Some(LIFE_TIME);
+            history.lock().has_function = true;
             Session::new(TxnClient::new(self.client.clone()), history, self.rng.random())
         })
     }
@@ -23,6 +24,11 @@ impl Client<'_> {
         self.trace(line);
         let pause = self.rng.random_range(0..=pause_ms);
         self.pause(pause).await;
+    }
+
+    pub(super) async fn play(&mut self, role: Role) {
+        let lines = self.session().play(role).await;
+        lines.lines().for_each(|line| self.trace(line));
     }
 
     pub(super) async fn collect(&mut self, pause_ms: u64) {

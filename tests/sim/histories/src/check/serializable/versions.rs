@@ -11,10 +11,7 @@ use super::{OPERANDS, STAMPS};
 use crate::attempt::{Attempt, Found, Op, show};
 use crate::check::Violation;
 use crate::history::{Moment, Outcome};
-use crate::program::{QUEUE, queue};
-
-/// The type code of a versionstamp in the tuple encoding.
-const VERSIONSTAMP_CODE: u8 = 0x33;
+use crate::program::{queue, stamp_prefix};
 
 /// An event that has a place in the serial order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -55,15 +52,15 @@ fn bounds(range: &KeyRange) -> (Bound<&Bytes>, Bound<&Bytes>) {
     (Bound::Included(range.start()), range.end().map_or(Bound::Unbounded, Bound::Excluded))
 }
 
-/// A key's value and time to live after these operations. `None` if an operand has no result.
-fn apply(ops: &[Op], key: &Bytes, old: Option<Bytes>) -> Option<(Option<Bytes>, Option<Duration>)> {
+/// A key's value after these operations. `None` if an operand has no result.
+fn apply(ops: &[Op], key: &Bytes, old: Option<Bytes>) -> Option<Option<Bytes>> {
     // What comes before the last overwrite has no effect, and need not be valid.
     let from = ops.iter().rposition(|op| overwrites(op, key)).unwrap_or(0);
-    ops[from..].iter().try_fold((old, None), |(old, ttl), op| match op {
-        Op::Put { key: own, value, ttl } if own == key => Some((Some(value.clone()), *ttl)),
-        Op::Apply(own, operand) if own == key => Some((Some(operand.apply(old.as_ref())?), None)),
-        _ if overwrites(op, key) => Some((None, None)),
-        _ => Some((old, ttl)),
+    ops[from..].iter().try_fold(old, |old, op| match op {
+        Op::Put { key: own, value, .. } if own == key => Some(Some(value.clone())),
+        Op::Apply(own, operand) if own == key => operand.apply(old.as_ref()).map(Some),
+        _ if overwrites(op, key) => Some(None),
+        _ => Some(old),
     })
 }
 
@@ -112,14 +109,14 @@ impl<'a> Versions<'a> {
         for (key, mut writers) in writers {
             // A range tombstone hides only older versions, so it comes first among equal timestamps.
             let writes_key = |it: &Attempt| it.ops.iter().any(|op| op.written_key() == Some(key));
-            writers.sort_by_key(|it| (it.commit_ts(), writes_key(it), it.id));
+            writers.sort_by_key(|it| (it.commit_ts(), writes_key(it), it.start_ts));
             writers.dedup_by_key(|it| it.id);
             let mut versions = Vec::new();
             for writer in writers {
                 let at = writer.commit_ts().expect("it has committed");
                 expire(&mut versions, at);
                 let old = versions.last().and_then(|last| last.value.clone());
-                let Some((value, ttl)) = apply(&writer.ops, key, old.clone()) else {
+                let Some(value) = apply(&writer.ops, key, old.clone()) else {
                     let what = format!(
                         "{} was {:?}\n{writer}",
                         show(key),
@@ -127,8 +124,14 @@ impl<'a> Versions<'a> {
                     );
                     return Err(Violation { invariant: OPERANDS, what });
                 };
+                // An operand keeps the expiry of its row.
+                let expires = match writer.ops.iter().rfind(|op| overwrites(op, key)) {
+                    Some(Op::Put { ttl, .. }) => ttl.map(|ttl| expiry(at, ttl)),
+                    Some(_) => None,
+                    None => versions.last().and_then(|last| last.expires),
+                };
                 push(&mut versions, at, Node::Attempt(writer.id), value);
-                versions.last_mut().expect("just pushed").expires = ttl.map(|ttl| expiry(at, ttl));
+                versions.last_mut().expect("just pushed").expires = expires;
             }
             expire(&mut versions, Timestamp::MAX);
             model.times.extend(versions.iter().map(|version| version.at));
@@ -149,8 +152,7 @@ impl<'a> Versions<'a> {
         let mut commits = Vec::new();
         for attempt in self.attempts {
             let Some(commit_ts) = attempt.commit_ts() else { continue };
-            let head =
-                [QUEUE.as_bytes(), &[VERSIONSTAMP_CODE], &commit_ts.0.to_be_bytes()].concat();
+            let head = stamp_prefix(commit_ts);
             let (mut commit, mut previous) = (attempt.clone(), None);
             for op in commit.ops.iter_mut().filter(|_| !self.is_in_doubt(&head)) {
                 let Op::Enqueue(value) = op else { continue };
@@ -208,7 +210,7 @@ impl<'a> Versions<'a> {
                 self.around(key, snapshot).0.filter(|it| it.expires.is_none_or(|at| at > now));
             let stored = seen.and_then(|seen| seen.value.clone());
             // A read that needs no value succeeds in spite of an operand that has no result.
-            apply(earlier, key, stored.clone()).map_or(stored, |(value, _)| value)
+            apply(earlier, key, stored.clone()).unwrap_or(stored)
         };
         let is_known = |key: &Bytes| !self.is_in_doubt(key);
         let keys = keys.into_iter().filter(|key| is_known(key));
