@@ -3,7 +3,7 @@
 //!
 //! `tests/fixtures/make.py` saves the directories, with the binaries of the releases.
 
-mod fixture;
+pub mod fixture;
 mod interruption;
 mod leftovers;
 

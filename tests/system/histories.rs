@@ -1,5 +1,6 @@
 //! Transactions on three nodes that are killed, and whose clocks are set. What their clients saw is
-//! checked for snapshot isolation. The workloads and the checkers are in `histories/`.
+//! checked for snapshot isolation and for strict serializability. The workloads and the checkers are
+//! in `tests/sim/histories`.
 //!
 //! `ESKER_TEST_SCALE` multiplies the rounds of faults.
 
@@ -13,11 +14,12 @@ use crate::common::clock::{self, Clock};
 use crate::common::cluster::{Cluster, Nodes};
 use crate::common::process::MAX_WAIT;
 use crate::common::{alone, eventually, undisturbed};
-use esker_client::txn::TxnOptions;
+use bytes::Bytes;
+use esker_client::txn::{Isolation, TxnOptions};
 use esker_client::{ClientError, KvClient, PlacementClient, TxnClient};
 use esker_histories::check::{self, invariants};
 use esker_histories::history::Outcome;
-use esker_histories::{History, Session, Workload};
+use esker_histories::{History, Role, Session, Workload, program};
 use esker_model::memcomparable;
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
@@ -39,61 +41,82 @@ const COMMITS: usize = 6;
 /// Seconds by which clocks are set, in turn: more than a lock lives, and far more.
 const STEPS: [i64; 4] = [5, -3_600, 3_600, -5];
 
-/// Starts three nodes, each a store and a placement member with a clock of its own. There is a region
-/// for every two keys of these workloads.
-async fn start(workloads: &[Workload]) -> (Cluster, Vec<Clock>) {
+/// Starts three nodes, each a store and a placement member with a clock of its own. Regions are split at
+/// these keys.
+async fn start(keys: Vec<Bytes>) -> (Cluster, Vec<Clock>) {
     let mut nodes = Nodes::new(NODES, NODES);
     let clocks = clock::install(&mut nodes, NODES).await;
     // Locks on this node are lost with it.
     nodes[0].add_args(&["--set", "pessimistic-locks-in-memory=true"]);
     let cluster = Cluster::of(nodes).await;
-    let keys = workloads.iter().flat_map(|workload| workload.keys()).skip(1).step_by(2);
-    let mut bounds: Vec<_> = keys.map(|key| memcomparable::encode(key.as_bytes())).collect();
+    let mut bounds: Vec<_> = keys.iter().map(|key| memcomparable::encode(key)).collect();
     bounds.sort();
     cluster.operator.split(bounds, NODES, MAX_WAIT).await;
     (cluster, clocks)
 }
 
-/// Clients of all workloads, and one that collects garbage.
+/// Every second key of these workloads.
+fn split_keys(workloads: &[Workload]) -> Vec<Bytes> {
+    let keys = workloads.iter().flat_map(|workload| workload.keys());
+    keys.skip(1).step_by(2).map(Bytes::from).collect()
+}
+
+/// What one client does.
+#[derive(Clone, Copy, Debug)]
+enum Task {
+    Transact(Workload),
+    Play(Role),
+    Collect,
+}
+
+/// Clients with these tasks, and one that collects garbage.
 struct Clients {
+    tasks: Vec<Task>,
     history: Arc<Mutex<History>>,
     is_over: Arc<AtomicBool>,
     sessions: JoinSet<()>,
 }
 
 impl Clients {
-    fn start(placement: &PlacementClient) -> Clients {
+    fn start(placement: &PlacementClient, tasks: Vec<Task>) -> Clients {
         let (history, is_over) = (Arc::<Mutex<History>>::default(), Arc::<AtomicBool>::default());
         let mut sessions = JoinSet::new();
         let program = || KvClient::new(placement.clone(), []).with_deadline(DEADLINE);
         let programs: [TxnClient; SESSIONS] = std::array::from_fn(|_| TxnClient::new(program()));
-        let tasks = Workload::ALL.into_iter().flat_map(|workload| [Some(workload); SESSIONS]);
-        for (workload, client) in tasks.chain([None]).zip(programs.iter().cycle()) {
+        for (task, client) in tasks.iter().copied().chain([Task::Collect]).zip(programs.iter().cycle()) {
             let mut session = Session::new(client.clone(), history.clone(), rand::random());
             let is_over = is_over.clone();
             sessions.spawn(async move {
                 while !is_over.load(Ordering::SeqCst) {
-                    let (_line, pause) = match workload {
-                        Some(workload) => (session.act(workload).await, PAUSE),
-                        None => (session.collect().await, COLLECTED_AFTER),
+                    let (_line, pause) = match task {
+                        Task::Transact(workload) => (session.act(workload).await, PAUSE),
+                        Task::Play(role) => (session.play(role).await, PAUSE),
+                        Task::Collect => (session.collect().await, COLLECTED_AFTER),
                     };
                     sleep(pause).await;
                 }
             });
         }
-        Clients { history, is_over, sessions }
+        Clients { tasks, history, is_over, sessions }
     }
 
-    /// Waits until every workload has committed some more.
+    /// Waits until every workload has committed some more, or the programs have.
     async fn get_on(&self, what: &str) {
-        let (since, began) = (self.history.lock().records.len(), Instant::now());
+        let (since, began) = (self.history.lock().now(), Instant::now());
         eventually(what, MAX_WAIT, async || {
             let history = self.history.lock();
-            let commits = |workload: &Workload| {
-                let own = history.records[since..].iter().filter(|new| new.workload == *workload);
-                own.filter(|new| matches!(new.outcome, Outcome::Committed(_))).count()
+            let is_idle = |task: &&Task| match task {
+                Task::Transact(workload) => {
+                    let new = history.of(*workload).filter(|record| record.ended > since);
+                    new.filter(|new| matches!(new.outcome, Outcome::Committed(_))).count() < COMMITS
+                }
+                Task::Play(_) => {
+                    let new = history.attempts.iter().filter(|attempt| attempt.began > since);
+                    new.filter_map(|new| new.commit_ts()).count() < COMMITS * self.tasks.len()
+                }
+                Task::Collect => false,
             };
-            match Workload::ALL.iter().find(|workload| commits(workload) < COMMITS) {
+            match self.tasks.iter().find(is_idle) {
                 None => Ok(()),
                 Some(idle) => Err(format!("{idle:?} does not get on: {:#?}", history.counts)),
             }
@@ -112,12 +135,45 @@ impl Clients {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long"]
 async fn snapshot_isolation_holds_while_nodes_are_killed_and_clocks_are_set() {
+    let tasks = Workload::ALL.map(|workload| [Task::Transact(workload); SESSIONS]).concat();
+    let needed = [
+        "snapshots read at followers",
+        "snapshots read stale",
+        "safe points set",
+        "transactions unknown: dropped",
+    ];
+    check_under_faults(split_keys(&Workload::ALL), tasks, &needed).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
+async fn strict_serializability_holds_while_nodes_are_killed_and_clocks_are_set() {
+    // Most regions hold several keys, so that some transactions commit in one phase.
+    let keys = program::split_keys().into_iter().take(3).chain([program::QUEUE.into()]);
+    let roles = Role::ALL.into_iter().chain([Role::Skew, Role::Skew, Role::Operands, Role::Producer]);
+    let needed = [
+        "committed: protected scans",
+        "committed: range locks",
+        "committed: range deletions",
+        "committed: operands",
+        "committed: versionstamps",
+        "committed: expiring puts",
+        "programs settled: failed",
+        "runs repeated",
+        "snapshot counts",
+        "safe points set",
+    ];
+    check_under_faults(keys.collect(), roles.map(Task::Play).collect(), &needed).await;
+}
+
+/// Runs the tasks under faults and checks their history, in which the `needed` events must occur.
+async fn check_under_faults(split_keys: Vec<Bytes>, tasks: Vec<Task>, needed: &[&str]) {
     let _alone = alone().await;
     let rounds = esker_testing::scaled(ROUNDS);
-    let (mut cluster, clocks) = start(&Workload::ALL).await;
+    let (mut cluster, clocks) = start(split_keys).await;
     let operator = &cluster.operator;
     let placement = operator.placement();
-    let clients = Clients::start(placement);
+    let clients = Clients::start(placement, tasks);
     clients.get_on("all are well").await;
     for (round, step) in (0..rounds).zip(STEPS.into_iter().cycle()) {
         placement.tso(1).await.expect("somebody leads");
@@ -155,14 +211,8 @@ async fn snapshot_isolation_holds_while_nodes_are_killed_and_clocks_are_set() {
     if let Err(violation) = check::all(&history) {
         panic!("{violation}");
     }
-    let needed = [
-        "snapshots read at followers",
-        "snapshots read stale",
-        "safe points set",
-        "transactions unknown: dropped",
-    ];
     for what in needed {
-        assert!(history.counts.contains_key(what), "no {what}");
+        assert!(history.counts.contains_key(*what), "no {what}");
     }
 }
 
@@ -171,7 +221,7 @@ async fn both_go_off_call(client: &TxnClient, workload: Workload) -> Result<(), 
     let keys = workload.keys();
     let mut doctors = Vec::new();
     for (own, other) in [(&keys[0], &keys[1]), (&keys[1], &keys[0])] {
-        let mut txn = client.begin(TxnOptions { pessimistic: false, ..Default::default() }).await?;
+        let mut txn = client.begin(TxnOptions { isolation: Isolation::Snapshot, ..Default::default() }).await?;
         assert_eq!(txn.batch_get(keys.clone()).await?, []);
         txn.put(own.clone(), "off call").await?;
         if workload == Workload::LockedSkew {
@@ -184,9 +234,9 @@ async fn both_go_off_call(client: &TxnClient, workload: Workload) -> Result<(), 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn write_skew_is_allowed_and_a_lock_prevents_it() {
+async fn snapshot_isolation_allows_write_skew_and_a_lock_prevents_it() {
     let _lock = undisturbed().await;
-    let (cluster, _clocks) = start(&[Workload::WriteSkew, Workload::LockedSkew]).await;
+    let (cluster, _clocks) = start(split_keys(&[Workload::WriteSkew, Workload::LockedSkew])).await;
     let client = TxnClient::new(cluster.operator.kv().clone());
     both_go_off_call(&client, Workload::WriteSkew).await.expect("they write different keys");
     let refusal = both_go_off_call(&client, Workload::LockedSkew).await.expect_err("they meet");

@@ -1,6 +1,7 @@
 //! Versions, and a rolling upgrade from the previous release's real binary.
 
 mod bank;
+mod gate;
 mod rollback;
 
 use std::collections::BTreeMap;
@@ -171,17 +172,21 @@ async fn a_cluster_is_upgraded_under_load_and_rolled_back_only_until_its_version
     let cluster = Cluster::of(nodes).await;
     let mut boundaries = load::split_keys(3);
     boundaries.extend([4, 8].map(|number| memcomparable::encode(&bank::account(number))));
+    boundaries.push(gate::boundary());
     boundaries.sort();
     cluster.operator.split(boundaries, REPLICAS, MAX_WAIT).await;
     let client = cluster.operator.kv().clone();
-    let (raw, bank) = (Load::start(&client, 2), Bank::start(TxnClient::new(client.clone())));
+    let db = TxnClient::new(client.clone());
+    let (raw, bank) = (Load::start(&client, 2), Bank::start(db.clone()));
     let mut loaded = Loaded { cluster, raw, bank };
     loaded.serves().await;
+    gate::is_closed(&db).await;
 
     // The old leader stores the hold.
     assert_eq!(command(&loaded.cluster.nodes, "cluster-version hold").await["held"], true);
     for (number, binary) in [(0, new), (1, new), (0, old), (0, new)] {
         loaded.restart(number, binary).await;
+        gate::is_closed(&db).await;
     }
     assert_eq!(loaded.waits_for(&[2]).await["version"], PREVIOUS_VERSION);
 
@@ -189,6 +194,7 @@ async fn a_cluster_is_upgraded_under_load_and_rolled_back_only_until_its_version
     loaded.restart(2, new).await;
     assert_eq!(loaded.waits_for(&[]).await["version"], PREVIOUS_VERSION);
     assert_eq!(read_rounds(&loaded.cluster.nodes[2].address).await, 0.0);
+    gate::is_closed(&db).await;
     loaded.restart(1, old).await;
     loaded.restart(0, new).await;
     command(&loaded.cluster.nodes, "cluster-version release").await;
@@ -206,6 +212,7 @@ async fn a_cluster_is_upgraded_under_load_and_rolled_back_only_until_its_version
     }
     loaded.serves().await;
     assert!(read_rounds(&loaded.cluster.nodes[1].address).await > 0.0);
+    gate::opens(&db).await;
 
     // Neither the store nor the member of a node is opened by the old release.
     let node = &mut loaded.cluster.nodes[2];

@@ -113,6 +113,8 @@ async fn transfer(
             if is_pessimistic { txn.get_for_update(key).await? } else { txn.get(key).await? };
         txn.put(account(number), (balance(value) + change).to_string()).await?;
     }
+    // This read is validated at the commit, in whichever way the cluster version allows.
+    txn.get("bank/closed").await?;
     txn.commit().await?;
     let mut ledger = ledger.lock();
     ledger.transfers += 1;
