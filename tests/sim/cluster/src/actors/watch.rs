@@ -40,23 +40,31 @@ const CATCHES_UP: &str = "a watch catches up";
 
 type State = BTreeMap<Bytes, Bytes>;
 
+/// A value, and the timestamp from which it is gone. No event announces an expiry.
+type Row = (Bytes, Option<Timestamp>);
+
+fn value_at((value, expires): &Row, at: Timestamp) -> Option<Bytes> {
+    expires.is_none_or(|expires| at < expires).then(|| value.clone())
+}
+
 /// The state that a watcher of transactional keys has built from its events.
 #[derive(Default)]
 struct Replay {
     /// `None` until a snapshot is complete.
     resolved: Option<Timestamp>,
-    /// The pairs as of `resolved`.
-    state: State,
+    /// The rows as of `resolved`, including expired ones.
+    state: BTreeMap<Bytes, Row>,
     /// The changes after `resolved`, oldest first for each key.
-    unresolved: BTreeMap<Bytes, Vec<(Timestamp, Option<Bytes>)>>,
+    unresolved: BTreeMap<Bytes, Vec<(Timestamp, Option<Row>)>>,
     last_transaction: (Timestamp, Timestamp),
 }
 
 impl Replay {
     fn take(&mut self, change: Change, has_previous: bool) -> Result<(), String> {
         let at = change.commit_ts.unwrap_or_default();
+        let row = change.value.clone().map(|value| (value, change.expires_ts));
         let Some(resolved) = self.resolved else {
-            let value = change.value.clone().filter(|_| change.kind == ChangeKind::Existing);
+            let value = row.filter(|_| change.kind == ChangeKind::Existing);
             let is_new =
                 value.is_some_and(|it| self.state.insert(change.key.clone(), it).is_none());
             return if is_new { Ok(()) } else { Err(format!("{change:?} in a snapshot")) };
@@ -64,10 +72,11 @@ impl Replay {
         let versions = self.unresolved.entry(change.key.clone()).or_default();
         let before = versions.last().cloned();
         let (last, previous) = before.unwrap_or((resolved, self.state.get(&change.key).cloned()));
+        let previous = previous.and_then(|row| value_at(&row, at));
         if at <= last || has_previous && change.previous != previous {
             return Err(format!("{change:?} after {previous:?} at {last}"));
         }
-        versions.push((at, change.value));
+        versions.push((at, row));
         Ok(())
     }
 
@@ -85,6 +94,11 @@ impl Replay {
         }
         self.unresolved.retain(|_, versions| !versions.is_empty());
         Ok(())
+    }
+
+    /// The pairs that a snapshot at the resolved timestamp must have.
+    fn pairs(&self, at: Timestamp) -> State {
+        self.state.iter().filter_map(|(key, row)| Some((key.clone(), value_at(row, at)?))).collect()
     }
 
     /// Applies an event. Returns the timestamp that it resolves, if any.
@@ -171,7 +185,7 @@ impl Client<'_> {
                 options = options.buffer_bytes(bytes);
             }
             options = replay.resolved.map_or(options.snapshot(true), |at| options.since(at));
-            let state = if replay.resolved.is_some() { replay.state } else { State::new() };
+            let state = if replay.resolved.is_some() { replay.state } else { BTreeMap::new() };
             replay = Replay { resolved: replay.resolved, state, ..Replay::default() };
             self.trace(format_args!("watches transactional keys: {options:?}"));
             let followed = match client.watch_with(KeyRange::all(), options).await {
@@ -238,7 +252,7 @@ impl Client<'_> {
                 }
             };
             self.trace(format_args!("has {} keys at {at}", replay.state.len()));
-            match read.as_ref().map(|read| difference(&replay.state, read)) {
+            match read.as_ref().map(|read| difference(&replay.pairs(at), read)) {
                 Some(Some(what)) => return Err((EQUALS, format!("at {at}, {what}"))),
                 Some(None) => self.count("resolved timestamps checked"),
                 None => self.count("resolved timestamps collected unchecked"),
