@@ -83,7 +83,9 @@ impl Clients {
         let mut sessions = JoinSet::new();
         let program = || KvClient::new(placement.clone(), []).with_deadline(DEADLINE);
         let programs: [TxnClient; SESSIONS] = std::array::from_fn(|_| TxnClient::new(program()));
-        for (task, client) in tasks.iter().copied().chain([Task::Collect]).zip(programs.iter().cycle()) {
+        for (task, client) in
+            tasks.iter().copied().chain([Task::Collect]).zip(programs.iter().cycle())
+        {
             let mut session = Session::new(client.clone(), history.clone(), rand::random());
             let is_over = is_over.clone();
             sessions.spawn(async move {
@@ -150,7 +152,8 @@ async fn snapshot_isolation_holds_while_nodes_are_killed_and_clocks_are_set() {
 async fn strict_serializability_holds_while_nodes_are_killed_and_clocks_are_set() {
     // Most regions hold several keys, so that some transactions commit in one phase.
     let keys = program::split_keys().into_iter().take(3).chain([program::QUEUE.into()]);
-    let roles = Role::ALL.into_iter().chain([Role::Skew, Role::Skew, Role::Operands, Role::Producer]);
+    let roles =
+        Role::ALL.into_iter().chain([Role::Skew, Role::Skew, Role::Operands, Role::Producer]);
     let needed = [
         "committed: protected scans",
         "committed: range locks",
@@ -221,7 +224,9 @@ async fn both_go_off_call(client: &TxnClient, workload: Workload) -> Result<(), 
     let keys = workload.keys();
     let mut doctors = Vec::new();
     for (own, other) in [(&keys[0], &keys[1]), (&keys[1], &keys[0])] {
-        let mut txn = client.begin(TxnOptions { isolation: Isolation::Snapshot, ..Default::default() }).await?;
+        let mut txn = client
+            .begin(TxnOptions { isolation: Isolation::Snapshot, ..Default::default() })
+            .await?;
         assert_eq!(txn.batch_get(keys.clone()).await?, []);
         txn.put(own.clone(), "off call").await?;
         if workload == Workload::LockedSkew {

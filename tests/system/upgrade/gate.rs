@@ -14,7 +14,8 @@ use crate::common::process::MAX_WAIT;
 use crate::formats::fixture::Fixture;
 
 /// The calls that write records which the previous release cannot read.
-const GATED: [&str; 5] = ["add", "delete_range", "lock_range", "put_versionstamped", "put_with_ttl"];
+const GATED: [&str; 5] =
+    ["add", "delete_range", "lock_range", "put_versionstamped", "put_with_ttl"];
 
 /// A region boundary between the rooms and the guests, so that a booking validates one region and
 /// writes another.
@@ -24,11 +25,13 @@ pub fn boundary() -> Bytes {
 
 /// Checks that default transactions commit, and that the second of two that book one room does not.
 async fn stays_serializable(client: &TxnClient) {
-    for (pessimistic, writes_guest) in [(false, false), (false, true), (true, false), (true, true)] {
+    for (pessimistic, writes_guest) in [(false, false), (false, true), (true, false), (true, true)]
+    {
         let room = format!("gate/room/{}/", client.timestamp().await.unwrap().0);
         let mut bookings = Vec::new();
         for guest in ["ann", "bob"] {
-            let mut txn = client.begin(TxnOptions { pessimistic, ..Default::default() }).await.unwrap();
+            let mut txn =
+                client.begin(TxnOptions { pessimistic, ..Default::default() }).await.unwrap();
             assert_eq!(txn.range(prefix(&room)).to_vec().await.unwrap(), []);
             txn.put(format!("{room}{guest}"), "booked").await.unwrap();
             if writes_guest {
@@ -54,7 +57,9 @@ async fn commit_with(client: &TxnClient, call: &str) -> Result<(), ClientError> 
         "delete_range" => txn.delete_range(prefix("gate/guest/")).await?,
         "lock_range" => txn.lock_range(prefix("gate/room/")).await?,
         "put_versionstamped" => txn.put_versionstamped("gate/new/queue/", "item").await?,
-        "put_with_ttl" => txn.put_with_ttl("gate/new/lease", "held", Duration::from_hours(1)).await?,
+        "put_with_ttl" => {
+            txn.put_with_ttl("gate/new/lease", "held", Duration::from_hours(1)).await?
+        }
         _ => unreachable!("{call} is not gated"),
     }
     txn.commit().await.map(drop)

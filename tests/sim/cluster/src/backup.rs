@@ -21,8 +21,8 @@ use esker_backup::{Location, RestoreOptions, restore};
 use esker_client::bulk::{BulkClient, Entry, Family, KeyModes, Space};
 use esker_client::{KvClient, TxnClient};
 use esker_histories::attempt::{Attempt, Found, Op};
-use esker_histories::{Workload, program};
 use esker_histories::history::{Moment, Outcome, Record, Value};
+use esker_histories::{Workload, program};
 use esker_model::{KeyRange, Timestamp};
 
 use crate::history::{Operation, Ticket, decode, text};

@@ -130,9 +130,7 @@ fn run_many(arguments: &Arguments) -> io::Result<bool> {
     runner.threads = arguments.threads.unwrap_or(runner.threads);
     runner.keep_going = arguments.all;
     let last = arguments.from.saturating_add(arguments.seeds);
-    let jobs: Vec<Job> = (arguments.from..last)
-        .map(|seed| arguments.job(seed))
-        .collect();
+    let jobs: Vec<Job> = (arguments.from..last).map(|seed| arguments.job(seed)).collect();
     let (begin, mut progress) = (Instant::now(), Progress::default());
     let result =
         runner.run(&jobs, |done| progress.show(&format!("{done} of {} seeds", jobs.len())));

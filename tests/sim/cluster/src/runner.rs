@@ -60,7 +60,13 @@ pub struct Report {
 
 impl Job {
     pub fn of(seed: u64) -> Job {
-        Job { seed, omissions: Omissions::default(), observers: false, serializable: false, bug: None }
+        Job {
+            seed,
+            omissions: Omissions::default(),
+            observers: false,
+            serializable: false,
+            bug: None,
+        }
     }
 
     /// A job for this seed, with observers.

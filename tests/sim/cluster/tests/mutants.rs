@@ -29,7 +29,23 @@ fn jobs_for(bug: Bug) -> Vec<Job> {
         Bug::ResolvePastLocks | Bug::ExportPastLocks | Bug::ResumeWatchWithoutScan => {
             (0..SEEDS).map(Job::observed).collect()
         }
-        Bug::SplitKeepsFragmentsWhole | Bug::ReadPastRangeLocks | Bug::WritePastRangeLocks | Bug::SkipRewrittenRange | Bug::DropTombstonesBeforeRows | Bug::ValidateWithoutRanges | Bug::ValidatePastLocks | Bug::SkipTimestampCache | Bug::MoveCommitWithoutValidation | Bug::RepeatOperand | Bug::FoldPastUndecided | Bug::ReadPastOperands => (0..SEEDS).map(Job::serializable).collect(),
+        Bug::SplitKeepsFragmentsWhole
+        | Bug::ReadPastRangeLocks
+        | Bug::WritePastRangeLocks
+        | Bug::SkipRewrittenRange
+        | Bug::DropTombstonesBeforeRows
+        | Bug::ValidateWithoutRanges
+        | Bug::ValidatePastLocks
+        | Bug::SkipTimestampCache
+        | Bug::MoveCommitWithoutValidation
+        | Bug::RepeatOperand
+        | Bug::FoldPastUndecided
+        | Bug::ReadPastOperands
+        | Bug::OmitRangesFromReadSet
+        | Bug::CommitAboveValidation
+        | Bug::CommitInTwoPhasesWithoutValidation
+        | Bug::ValidatePastCommittedLocks
+        | Bug::KeepOvertakenStamps => (0..SEEDS).map(Job::serializable).collect(),
         _ => (0..SEEDS).map(Job::of).collect(),
     }
 }

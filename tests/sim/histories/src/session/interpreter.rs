@@ -15,7 +15,13 @@ use crate::program::{CURSOR, QUEUE, ScanStep, Step, is_counter_key, queue};
 pub fn tail(cursor: Option<&Bytes>, limit: usize) -> ScanStep {
     let behind = KeyRange::from(cursor.map(|cursor| successor(cursor)).unwrap_or_default());
     let range = queue().intersection(&behind).expect("a cursor is a key of the queue");
-    ScanStep { range, is_reverse: false, is_keys_only: false, limit: Some(limit), is_streamed: false }
+    ScanStep {
+        range,
+        is_reverse: false,
+        is_keys_only: false,
+        limit: Some(limit),
+        is_streamed: false,
+    }
 }
 
 pub fn last_key(found: &Found) -> Option<Bytes> {
@@ -50,7 +56,11 @@ pub async fn scan(mut scan: Scan, step: &ScanStep) -> Result<(KeyRange, Found), 
     }
     // If the scan returned too many rows or a foreign key, the rows will not match this range.
     let passed = step.limit.and_then(|limit| rows.get(limit - 1)).and_then(|(last, _)| {
-        let (start, end) = if step.is_reverse { (last.clone(), None) } else { (Bytes::new(), Some(successor(last))) };
+        let (start, end) = if step.is_reverse {
+            (last.clone(), None)
+        } else {
+            (Bytes::new(), Some(successor(last)))
+        };
         step.range.intersection(&KeyRange::new(start, end).ok()?)
     });
     if step.is_reverse {
@@ -87,7 +97,8 @@ impl Interpreter<'_> {
             }
             Step::AddReadConflict(range) => {
                 self.txn.add_read_conflict(range)?;
-                self.read((range.clone(), Found::Anything), true);
+                let (range, found) = (range.clone(), Found::Anything);
+                self.attempt.ops.push(Op::Read { range, found, is_protected: true });
             }
             Step::LockRange(range) => {
                 self.txn.lock_range(range).await?;
@@ -138,7 +149,8 @@ impl Interpreter<'_> {
     async fn get(&mut self, keys: &[Bytes], is_validated: bool) -> Result<(), ClientError> {
         let txn = &*self.txn;
         if let [key] = keys {
-            let value = if is_validated { txn.get(key).await? } else { txn.snapshot().get(key).await? };
+            let value =
+                if is_validated { txn.get(key).await? } else { txn.snapshot().get(key).await? };
             self.read(row(key, value), is_validated);
             return Ok(());
         }
@@ -156,16 +168,26 @@ impl Interpreter<'_> {
     }
 
     /// Returns the highest key that the scan found with its value.
-    async fn scan(&mut self, step: &ScanStep, is_validated: bool) -> Result<Option<Bytes>, ClientError> {
+    async fn scan(
+        &mut self,
+        step: &ScanStep,
+        is_validated: bool,
+    ) -> Result<Option<Bytes>, ClientError> {
         let range = step.range.clone();
-        let rows = if is_validated { self.txn.range(range) } else { self.txn.snapshot().range(range) };
+        let rows =
+            if is_validated { self.txn.range(range) } else { self.txn.snapshot().range(range) };
         let read = scan(rows, step).await?;
         let last = last_key(&read.1);
         self.read(read, is_validated);
         Ok(last)
     }
 
-    async fn put(&mut self, key: Bytes, value: Bytes, ttl: Option<Duration>) -> Result<(), ClientError> {
+    async fn put(
+        &mut self,
+        key: Bytes,
+        value: Bytes,
+        ttl: Option<Duration>,
+    ) -> Result<(), ClientError> {
         match ttl {
             Some(ttl) => self.txn.put_with_ttl(&key, &value, ttl).await?,
             None => self.txn.put(&key, &value).await?,
@@ -180,7 +202,12 @@ impl Interpreter<'_> {
         Ok(())
     }
 
-    async fn consume(&mut self, limit: usize, is_validated: bool, deletes: bool) -> Result<(), ClientError> {
+    async fn consume(
+        &mut self,
+        limit: usize,
+        is_validated: bool,
+        deletes: bool,
+    ) -> Result<(), ClientError> {
         let key = Bytes::from(CURSOR);
         let cursor = self.txn.get(&key).await?;
         self.read(row(&key, cursor.clone()), true);

@@ -131,12 +131,13 @@ impl Session {
     async fn run_program(&mut self, role: Role) -> String {
         let steps = Generator::new(&mut self.rng).program(role);
         let (protocol, mut options) = self.options();
-        options.pessimistic = self.rng.random_bool(PESSIMISTIC)
-            || steps.iter().any(|step| matches!(step, Step::LockRange(_)));
+        options.pessimistic =
+            self.rng.random_bool(if role == Role::Ranges { 0.6 } else { PESSIMISTIC });
         if !self.rng.random_bool(SNAPSHOT_ISOLATED) {
             options.isolation = Isolation::Serializable;
         }
-        let job = Job { steps, options, began: self.history.lock().now(), latest: Mutex::default() };
+        let job =
+            Job { steps, options, began: self.history.lock().now(), latest: Mutex::default() };
         // Garbage collection may pass a program during a long pause, and its outcome could then not be
         // settled.
         let is_slow = |step: &Step| matches!(step, Step::Pause(pause) if pause.as_secs() > 0);
@@ -165,14 +166,21 @@ impl Session {
     }
 
     /// Records how the last attempt of a program ended. `None` means that the program was dropped.
-    fn end_attempt(&mut self, job: &Job, index: usize, ended: Option<&Result<Timestamp, ClientError>>) {
+    fn end_attempt(
+        &mut self,
+        job: &Job,
+        index: usize,
+        ended: Option<&Result<Timestamp, ClientError>>,
+    ) {
         let mut history = self.history.lock();
         let attempt = &history.attempts[index];
         let (start_ts, is_read_only) = (attempt.start_ts, attempt.is_read_only());
         let nonsense = match ended {
             Some(Err(ClientError::NotAnInteger { key })) if is_counter_key(key) => true,
             Some(Err(error)) => {
-                is_read_only && error.kind() == ErrorKind::Conflict && attempt.outcome == Outcome::Unknown
+                is_read_only
+                    && error.kind() == ErrorKind::Conflict
+                    && attempt.outcome == Outcome::Unknown
             }
             _ => false,
         };
@@ -198,7 +206,11 @@ impl Session {
         self.decide(index, outcome);
     }
 
-    async fn run_once(&self, job: &Job, polls: Option<u32>) -> Option<Result<Timestamp, ClientError>> {
+    async fn run_once(
+        &self,
+        job: &Job,
+        polls: Option<u32>,
+    ) -> Option<Result<Timestamp, ClientError>> {
         let prepared = async {
             let mut txn = self.client.begin(job.options).await?;
             self.attempt(&mut txn, job).await.map(|()| txn)

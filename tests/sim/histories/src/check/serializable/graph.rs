@@ -106,7 +106,8 @@ fn stored_keys_read<'a>(
 fn first_change<'a>(reader: &Attempt, key: &Bytes, later: &'a [Version]) -> Option<&'a Version> {
     // A row that the reader writes or locks is not validated, and may expire before the commit.
     let is_held = || {
-        reader.has_unrecorded_locks || reader.has_locked(&point(key))
+        reader.has_unrecorded_locks
+            || reader.has_locked(&point(key))
             || reader.ops.iter().any(|own| overwrites(own, key) || own.written_key() == Some(key))
     };
     let mut others = later.iter().take_while(|version| version.by != Node::Attempt(reader.id));
