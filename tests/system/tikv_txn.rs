@@ -5,6 +5,7 @@ mod bank;
 mod boundaries;
 mod cleanup;
 mod conflicts;
+mod counters;
 mod dead;
 mod model;
 mod serializable;

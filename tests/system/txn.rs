@@ -3,6 +3,7 @@
 mod bugs;
 mod cancellation;
 mod commands;
+mod counters;
 mod deadlines;
 mod faults;
 mod gc;

@@ -119,6 +119,8 @@ impl TxnClient {
                 async_commit: lock.use_async_commit,
             }));
         }
+        // A page has all entries of a shared lock, even beyond its limit.
+        locks.truncate(limit as usize);
         Ok(locks)
     }
 

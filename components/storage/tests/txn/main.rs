@@ -17,6 +17,7 @@ mod harness;
 mod leader_crash;
 mod lock_wait;
 mod model;
+mod operands;
 mod ownership;
 mod pessimistic_lock;
 mod prewrites;

@@ -15,7 +15,7 @@ use crate::txn::record::Lock;
 
 /// The most bytes that a shared lock's entries take, in the lock or as versions. At this size, the
 /// 129 keys that a client commits with its primary still fit into one log entry.
-pub(in crate::txn) const MAX_SHARED_LOCK_BYTES: usize = 48 << 10;
+pub(in crate::txn) const MAX_SHARED_LOCK_BYTES: usize = 44 << 10;
 
 /// An upper bound on the stored size of an entry without its keys and operands, and of an operand.
 const ENTRY_BYTES: usize = 88;
