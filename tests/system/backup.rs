@@ -7,6 +7,7 @@ mod commands;
 mod consistency;
 mod increments;
 mod interruptions;
+mod range_deletion;
 mod sample;
 
 use std::collections::BTreeMap;

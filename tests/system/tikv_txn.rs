@@ -8,6 +8,7 @@ mod conflicts;
 mod counters;
 mod dead;
 mod model;
+mod range_deletion;
 mod serializable;
 
 use std::ops::Range;

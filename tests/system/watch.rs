@@ -3,6 +3,7 @@
 
 mod command;
 mod limits;
+mod range_deletion;
 mod raw;
 mod transactions;
 

@@ -316,8 +316,10 @@ async fn check_empty(session: &Session, scope: &Scope) -> Result<()> {
             let Some(key) = session.client.first_key(space, range.clone()).await? else { continue };
             let message = format!(
                 "the target holds data, such as the {kind} key `{}`: restore into an empty cluster, \
-                 or choose empty keys with --keyspace, or --from and --to",
-                display_key(&key)
+                 choose empty keys with --keyspace, or --from and --to, or empty them with \
+                 `esker {} delete-range`",
+                display_key(&key),
+                if kind == KeyKind::Txn { "txn" } else { "kv" },
             );
             return Err(Error::new(ErrorKind::AlreadyExists, message));
         }
