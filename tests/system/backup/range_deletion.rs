@@ -59,7 +59,10 @@ async fn a_table_is_emptied_and_restored_in_place_with_the_expiry_of_its_rows() 
         assert!(refusal.contains("esker txn delete-range"), "{refusal}");
         site.json("txn delete-range --prefix orders/").await;
         restore(&site.txn, &location, &options).await.expect("the restore completes");
-        assert_eq!((site.txn_pairs().await, site.expiry("orders/cart").await), (before.clone(), expiry));
+        assert_eq!(
+            (site.txn_pairs().await, site.expiry("orders/cart").await),
+            (before.clone(), expiry)
+        );
     }
     site.cluster.stop().await;
 }
@@ -78,7 +81,10 @@ async fn an_export_keeps_the_expiry_of_transactional_rows_to_the_second() {
         site.delete_prefix("k/").await;
         site.json(&format!("import --txn {}", file.display())).await;
         let expected = Timestamp::new(at_ms.next_multiple_of(1_000), 0);
-        assert_eq!([site.expiry("k/kept").await, site.expiry("k/session").await], [None, Some(expected)]);
+        assert_eq!(
+            [site.expiry("k/kept").await, site.expiry("k/session").await],
+            [None, Some(expected)]
+        );
     }
     site.cluster.stop().await;
 }

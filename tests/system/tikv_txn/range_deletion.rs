@@ -29,17 +29,29 @@ async fn abandon_deletion(setting: &Setting, numbers: Range<usize>, commits: boo
     let (start_version, Range { start, end }) = (now(&tikv).await.version(), keys(numbers));
     let prewrite = PrewriteRequest {
         context: context.clone(),
-        mutations: vec![Mutation { op: Op::Lock.into(), key: primary.clone().into(), ..Default::default() }],
-        ranges: vec![RangeMutation { start_key: start.into(), end_key: end.into(), op: Op::Del.into() }],
+        mutations: vec![Mutation {
+            op: Op::Lock.into(),
+            key: primary.clone().into(),
+            ..Default::default()
+        }],
+        ranges: vec![RangeMutation {
+            start_key: start.into(),
+            end_key: end.into(),
+            op: Op::Del.into(),
+        }],
         primary_lock: primary.clone().into(),
         start_version,
         lock_ttl: if commits { 3_000 } else { 1 },
         ..Default::default()
     };
-    assert_eq!(store.kv_prewrite(prewrite).await.expect("a response").into_inner(), Default::default());
+    assert_eq!(
+        store.kv_prewrite(prewrite).await.expect("a response").into_inner(),
+        Default::default()
+    );
     if commits {
         let (keys, commit_version) = (vec![primary.into()], now(&tikv).await.version());
-        let commit = CommitRequest { context, start_version, keys, commit_version, ..Default::default() };
+        let commit =
+            CommitRequest { context, start_version, keys, commit_version, ..Default::default() };
         let response = store.kv_commit(commit).await.expect("a response").into_inner();
         assert_eq!(response.commit_version, commit_version, "{response:?}");
     }
@@ -49,7 +61,8 @@ async fn abandon_deletion(setting: &Setting, numbers: Range<usize>, commits: boo
 async fn count(client: &TransactionClient, numbers: Range<usize>) -> usize {
     let lock_backoff = Backoff::no_jitter_backoff(10, 100, 100);
     let retry = RetryOptions { lock_backoff, ..RetryOptions::default_optimistic() };
-    let mut reader = client.snapshot(now(client).await, Mode::OPTIMISTIC.options().retry_options(retry));
+    let mut reader =
+        client.snapshot(now(client).await, Mode::OPTIMISTIC.options().retry_options(retry));
     pairs(reader.scan(keys(numbers), NO_LIMIT).await.expect("a scan")).len()
 }
 

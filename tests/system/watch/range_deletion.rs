@@ -54,7 +54,8 @@ async fn a_watch_gets_one_delete_for_each_row_live_in_a_catch_up_and_in_commit_o
     let long = "v".repeat(4_000);
     let rows = (0..800).map(|number| (format!("k/{number:03}"), &long[..]));
     commit(&db, None, rows).await.unwrap();
-    let own = |keys: &[&str], value| keys.iter().map(|key| (key.to_string(), value)).collect::<Vec<_>>();
+    let own =
+        |keys: &[&str], value| keys.iter().map(|key| (key.to_string(), value)).collect::<Vec<_>>();
     commit(&db, Some(("k/1", "k/7")), own(&["k/100", "k/600", "k/65"], "own")).await.unwrap();
     commit(&db, None, own(&["k/200"], "again")).await.unwrap();
     commit(&db, Some(("k/0", "k/3")), own(&["k/001"], "own")).await.unwrap();

@@ -164,6 +164,23 @@ fn a_late_duplicate_of_a_prewrite_deletes_nothing() {
 }
 
 #[test]
+fn no_write_commits_below_a_deletion_that_found_nothing_to_delete() {
+    let (c, s) = Stores::one();
+    delete(&c, "a..z");
+    let (writer, exact_ts) = (c.begin("k"), c.ts());
+    let deleted = delete(&c, "a..z");
+    assert_eq!(s.ok(writer.exactly_at(exact_ts, &[put("k", "1")])).one_pc_commit_ts, 0);
+    s.ok(writer.rollback(&["k"]));
+    assert!(s.ok(c.begin("l").one_phase(&[put("l", "1")])).one_pc_commit_ts > deleted);
+
+    // A read from the future would take the deletion there, so it needs a timestamp of placement.
+    delete(&c, "a..z");
+    s.ok(get("k", c.ts() + 1_000));
+    let done = s.ok(deleting("a..z", c.begin("0").one_phase(&[op(Op::Lock, "0")])));
+    assert_eq!((done.one_pc_commit_ts, s.locked()), (0, "0 a".into()));
+}
+
+#[test]
 fn a_scan_does_not_read_the_rows_of_a_deleted_range() {
     let (c, s) = Stores::one();
     fill(&c, "a b c z");

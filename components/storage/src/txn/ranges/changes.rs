@@ -18,6 +18,7 @@ use super::locks::Held;
 use super::tombstones::Stack;
 use crate::StorageError;
 use crate::txn::key;
+use crate::txn::lock_table::LockTable;
 use crate::txn::reader::{Reader, Version};
 use crate::txn::record::{Lock, LockKind, Write, WriteKind};
 
@@ -196,12 +197,16 @@ impl RangeChanges {
 
     /// Deletes a range at `commit_ts`. No put in it is above `floor`. Returns the part of the range that
     /// is still to be deleted, if the command cannot take all of it.
+    ///
+    /// With `reads`, a fragment without rows is left as it is. That is safe only if placement has issued
+    /// the timestamp before `commit_ts`, because a two-phase commit could otherwise still go below it.
     pub(super) fn delete(
         &mut self,
         reader: Reader<'_>,
         range: &KeyRange,
         floor: Timestamp,
         (start_ts, commit_ts): (Timestamp, Timestamp),
+        reads: Option<&LockTable>,
     ) -> Result<Option<KeyRange>, StorageError> {
         self.is_exclusive = true;
         let tombstone = Version { ts: commit_ts, write: Write::new(WriteKind::Delete, start_ts) };
@@ -209,7 +214,12 @@ impl RangeChanges {
             let mut stack = Stack::decode(piece.range.start(), &piece.payload)?;
             // A deletion commits above the tombstones that its prewrite saw. One that does not is a
             // late duplicate of a prewrite whose deletion has happened.
-            if !stack.is_written || commit_ts <= stack.newest() {
+            if commit_ts <= stack.newest() {
+                continue;
+            }
+            // Finding a fragment without rows is a read of it, below which no later write may commit.
+            if let Some(reads) = reads.filter(|_| !stack.is_written) {
+                reads.raise(commit_ts);
                 continue;
             }
             if self.tombstone_bytes > MAX_TOMBSTONE_BYTES {

@@ -37,6 +37,8 @@ pub(in crate::txn) struct RangeWrites {
     pub(super) ranges: Vec<(KeyRange, LockKind)>,
     /// No version or tombstone in the deleted ranges is above this, once they are checked.
     pub floor: Timestamp,
+    /// Whether a part of the deleted ranges is known to have no rows, once they are checked.
+    pub has_dead_part: bool,
 }
 
 fn too_many_tombstones() -> StorageError {
@@ -72,7 +74,12 @@ impl RangeWrites {
             ranges.push((range, kind));
         }
         let floor = Timestamp::ZERO;
-        Ok((!ranges.is_empty()).then(|| RangeWrites { storage: storage.clone(), ranges, floor }))
+        Ok((!ranges.is_empty()).then(|| RangeWrites {
+            storage: storage.clone(),
+            ranges,
+            floor,
+            has_dead_part: false,
+        }))
     }
 
     /// The size of the bounds.
@@ -134,6 +141,7 @@ impl RangeWrites {
             cx.reader.visit_fragments(Cf::RangeTombstone, &range, |fragment| {
                 let stack = Stack::of(fragment)?;
                 self.floor = self.floor.max(stack.newest());
+                self.has_dead_part |= !stack.is_written;
                 if stack.depth() < MAX_STACK_DEPTH { Ok(true) } else { Err(too_many_tombstones()) }
             })?;
         }
@@ -141,12 +149,13 @@ impl RangeWrites {
     }
 
     /// Locks the checked ranges with a copy of `lock`. With a `commit_ts`, which must be above the
-    /// floor, it commits them instead.
+    /// floor, it commits them instead. `issued` is a timestamp that placement has issued.
     pub fn write(
         &self,
         cx: &mut CommandContext<'_>,
         lock: &Lock,
         commit_ts: Option<Timestamp>,
+        issued: Timestamp,
     ) -> Result<(), StorageError> {
         let (changes, floor) = (&mut cx.changes.ranges, self.floor);
         for (range, kind) in &self.ranges {
@@ -156,8 +165,11 @@ impl RangeWrites {
                 continue;
             };
             assert!(commit_ts > floor, "a deletion commits above the versions that it hides");
+            let reads = (commit_ts.previous() <= issued).then_some(&*cx.shared.lock_table);
             if *kind == LockKind::Delete
-                && changes.delete(cx.reader, range, floor, (lock.start_ts, commit_ts))?.is_some()
+                && changes
+                    .delete(cx.reader, range, floor, (lock.start_ts, commit_ts), reads)?
+                    .is_some()
             {
                 return Err(too_many_tombstones());
             }

@@ -111,6 +111,7 @@ fn end_some(
     ending: &impl Fn(&Lock) -> Option<Ending>,
 ) -> Result<Vec<KeyRange>, StorageError> {
     let (reader, changes) = (cx.reader, &mut cx.changes.ranges);
+    let reads = Some(&*cx.shared.lock_table);
     let from = |range: &KeyRange, key: &Bytes| range.intersection(&KeyRange::from(key.clone()));
     for _ in 0..MAX_FRAGMENTS_PER_STEP {
         let Some(range) = ranges.pop() else { break };
@@ -126,7 +127,7 @@ fn end_some(
             && lock.kind == LockKind::Delete
             && let commit_ts = commit_ts.max(lock.min_commit_ts)
             && let Some(left) =
-                changes.delete(reader, &fragment, floor, (lock.start_ts, commit_ts))?
+                changes.delete(reader, &fragment, floor, (lock.start_ts, commit_ts), reads)?
         {
             if let Ok(done) = KeyRange::new(fragment.start().clone(), Some(left.start().clone())) {
                 changes.unlock(reader, &done, lock.start_ts)?;

@@ -83,7 +83,7 @@ fn run(steps: Vec<Step>) {
                     state.retain(|key, _| !range.contains(key));
                 }
                 let mut commit_ts = s.ok(request).one_pc_commit_ts;
-                if protocol > 0 {
+                if commit_ts == 0 {
                     commit_ts = c.ts();
                     if protocol == 2 {
                         s.ok(end_ranges(&t, commit_ts));

@@ -25,6 +25,10 @@ pub(super) async fn prewrite(
     if prewrite.tries_one_phase && prewrite.changes.iter().all(|change| change.kind.is_none()) {
         return Err(refused("a one-phase commit with ranges must write or lock a key"));
     }
+    // A required timestamp may be ahead of placement, so find out whether it is.
+    if prewrite.requires_exact && prewrite.exact_commit_ts > Some(storage.txn().clock.issued()) {
+        storage.fresh_timestamp(target.region).await?;
+    }
     let needs = Needs { bytes: needs.bytes + ranges.bytes(), ranges: true, time: true, ..needs };
     let decide = move |cx: CommandContext<'_>| {
         Ok((prewrite.decide_with_ranges(cx, &mut ranges)?, ranges.floor))
@@ -50,6 +54,14 @@ impl Prewrite {
         if !errors.is_empty() {
             return Ok(PrewriteResponse { errors, ..Default::default() });
         }
+        let mut issued = cx.shared.clock.issued().max(lock.start_ts);
+        if !self.requires_exact {
+            issued = issued.max(self.exact_commit_ts.unwrap_or(lock.min_commit_ts.previous()));
+            // Two phases cost less than one more tombstone over all that was deleted before.
+            if ranges.has_dead_part {
+                self.max_commit_ts = self.max_commit_ts.min(issued.next());
+            }
+        }
         if self.tries_one_phase {
             self.lock.min_commit_ts = lock.min_commit_ts.max(ranges.floor.next());
             self.deleted = ranges.deleted();
@@ -57,7 +69,7 @@ impl Prewrite {
         let response = self.decide(CommandContext { changes: &mut *cx.changes, ..cx })?;
         if response.errors.is_empty() {
             let commit_ts = Some(Timestamp(response.one_pc_commit_ts)).filter(|ts| ts.0 != 0);
-            ranges.write(&mut cx, &lock, commit_ts)?;
+            ranges.write(&mut cx, &lock, commit_ts, issued)?;
         }
         Ok(response)
     }
