@@ -17,6 +17,9 @@ struct LayerTesting;
 #[doc = include_str!("../docs/transactions.md")]
 struct Transactions;
 
+#[doc = include_str!("../docs/writes.md")]
+struct Writes;
+
 #[doc = include_str!("../docs/reads.md")]
 struct Reads;
 

@@ -1,5 +1,6 @@
 //! Esker's own client for transactions, and its commands, against real clusters.
 
+mod blind_writes;
 mod bugs;
 mod cancellation;
 mod commands;
@@ -15,6 +16,7 @@ mod pages;
 mod profile;
 mod run;
 mod scans;
+mod serializable;
 mod sizes;
 mod waits;
 mod world;

@@ -65,8 +65,9 @@ async fn reads_under_locks_never_mix_two_moments() -> Outcome {
     assert_eq!(txn.get(z.clone()).await?, some("second"));
     assert!(matches!(txn.get_for_update(z).await, Err(ClientError::Conflict { .. })));
     txn.put(x, "last").await?;
-    txn.commit().await?;
-    assert_eq!(world.read(&keys).await, [some("last"), some("second"), some("third")]);
+    // It has read a key without a lock, and that key has changed.
+    assert!(matches!(txn.commit().await, Err(ClientError::Conflict { .. })));
+    assert_eq!(world.read(&keys).await, [some("first"), some("second"), some("third")]);
     world.stop().await;
     Ok(())
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use esker::{Bytes, ClientError, TxnClient, TxnOptions};
+use esker::{Bytes, ClientError, Isolation, TxnClient, TxnOptions};
 use esker_client::txn::Change;
 use esker_model::Timestamp;
 use esker_rpc::service::Request;
@@ -28,7 +28,8 @@ async fn reads_see_the_snapshot_and_own_writes_in_any_regions() -> Outcome {
 
     let client =
         TxnClient::new(world.cluster.local_client().await.expect("a client").with_scan_page(2));
-    let mut txn = client.begin_optimistic().await?;
+    let mut txn =
+        client.begin(TxnOptions { isolation: Isolation::Snapshot, ..Default::default() }).await?;
     world.write(&["b".into(), "d".into()], "too new").await;
     for (key, value) in
         [("a", None), ("c", None), ("k/1", some("")), ("l", some("own")), ("z", None)]
@@ -142,14 +143,16 @@ async fn concurrent_transactions_share_their_second_phase_and_keep_their_timesta
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn write_skew_is_permitted_unless_what_was_read_is_locked() -> Outcome {
+async fn snapshot_isolation_permits_write_skew_unless_what_was_read_is_locked() -> Outcome {
     let world = World::start().await;
     for pessimistic in [false, true] {
         for locks in [false, true] {
             let [x, y, _] = spread(&format!("skew/{pessimistic}/{locks}"));
             let mut ended = Vec::new();
-            let one = world.client.begin(options(true, true, pessimistic)).await?;
-            let other = world.client.begin(options(true, true, pessimistic)).await?;
+            let options =
+                TxnOptions { isolation: Isolation::Snapshot, ..options(true, true, pessimistic) };
+            let one = world.client.begin(options).await?;
+            let other = world.client.begin(options).await?;
             for (mut txn, read, written) in [(one, &x, &y), (other, &y, &x)] {
                 let run = async {
                     assert_eq!(txn.get(read.clone()).await?, None);
