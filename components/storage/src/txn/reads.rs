@@ -219,7 +219,11 @@ impl Storage {
     }
 
     /// Checks, after a read, that garbage collection had removed no version that the read needed.
-    async fn end_read(&self, region: RegionId, ts: Timestamp) -> Result<(), StorageError> {
+    pub(crate) async fn end_read(
+        &self,
+        region: RegionId,
+        ts: Timestamp,
+    ) -> Result<(), StorageError> {
         match self.safe_point(region).await? {
             safe_point if ts < safe_point => Err(too_old(ts, safe_point).into()),
             _ => Ok(()),
