@@ -118,7 +118,8 @@ pub(crate) async fn validate(
 
 impl Storage {
     /// Validates reads at `commit_ts`, and returns the locks that leave the result open. If there
-    /// are none, no other transaction can ever change the reads up to that timestamp.
+    /// are none, no other transaction can ever change the reads up to that timestamp. A `start` in
+    /// the target says how the view is confirmed.
     ///
     /// # Errors
     /// A conflict if one has changed them, and `KeyNotInRegion` if they reach beyond the region.
@@ -140,8 +141,9 @@ impl Storage {
         (target.context.replica_read, context.stale_read) = (false, false);
         context.set_isolation_level(IsolationLevel::Si);
         context.committed_locks.clear();
-        let asked = (Some(&context), commit_ts.0, false);
+        let (asked, start) = ((Some(&context), commit_ts.0, false), target.start);
         let reading = Arc::new(self.begin_read(&mut target, asked, Span::Keys(&[])).await?);
+        target.start = start.or(target.start);
         let mark = ReadMark { ts: commit_ts, validator: Some(reads.start_ts) };
         for span in [Span::Keys(&reads.keys), Span::Ranges(&reads.ranges)] {
             self.txn().reservations.yield_to_earlier(commit_ts, span).await;
@@ -184,14 +186,16 @@ impl Read for Validation {
 
     fn run_slice(&mut self, slice: &mut TimeSlice) -> Result<Option<Self::Output>, StorageError> {
         let Reads { keys, ranges, .. } = &*self.reads.clone();
+        let view = self.view.clone();
+        let reader = Reader::of(&view);
         while self.step < keys.len() + 2 * ranges.len() {
             if slice.charge(0) {
                 return Ok(None);
             }
             match self.step.checked_sub(keys.len()) {
-                None => self.check_key(slice, &keys[self.step])?,
-                Some(at) if at < ranges.len() => self.check_versions(slice, &ranges[at])?,
-                Some(at) => self.check_locks(slice, &ranges[at - ranges.len()])?,
+                None => self.check_key(slice, reader, &keys[self.step])?,
+                Some(at) if at < ranges.len() => self.check_versions(slice, reader, &ranges[at])?,
+                Some(at) => self.check_locks(slice, reader, &ranges[at - ranges.len()])?,
             }
             if self.resume_at.is_some() {
                 return Ok(None);
@@ -203,10 +207,13 @@ impl Read for Validation {
 }
 
 impl Validation {
-    fn check_key(&mut self, slice: &mut TimeSlice, key: &Key) -> Result<(), StorageError> {
+    fn check_key(
+        &mut self,
+        slice: &mut TimeSlice,
+        reader: Reader<'_>,
+        key: &Key,
+    ) -> Result<(), StorageError> {
         key.check_in(self.view.descriptor())?;
-        let view = self.view.clone();
-        let reader = Reader::of(&view);
         if let Some(lock) = reader.range_lock(&key.stored)? {
             self.check_lock(slice, key, &lock)?;
         }
@@ -266,10 +273,11 @@ impl Validation {
     fn check_versions(
         &mut self,
         slice: &mut TimeSlice,
+        reader: Reader<'_>,
         range: &KeyRange,
     ) -> Result<(), StorageError> {
         check_range_in(self.view.descriptor(), range)?;
-        let (reader, read_ts) = (Reader::of(&self.view), self.reads.read_ts);
+        let read_ts = self.reads.read_ts;
         if self.resume_at.is_none()
             && let Some((key, tombstone)) =
                 reader.first_deletion(range, (read_ts, self.reading.ts))?
@@ -307,9 +315,13 @@ impl Validation {
         Ok(())
     }
 
-    fn check_locks(&mut self, slice: &mut TimeSlice, range: &KeyRange) -> Result<(), StorageError> {
+    fn check_locks(
+        &mut self,
+        slice: &mut TimeSlice,
+        reader: Reader<'_>,
+        range: &KeyRange,
+    ) -> Result<(), StorageError> {
         if self.resume_at.is_none() {
-            let reader = Reader::of(&self.view);
             for found in reader.range_locks(range, usize::MAX, Lock::changes_data)? {
                 self.check_lock(slice, &found.key, &found.lock)?;
             }

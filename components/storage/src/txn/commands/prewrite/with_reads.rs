@@ -8,7 +8,7 @@
 
 use esker_model::Timestamp;
 use esker_mutants::bug;
-use esker_raftstore::RequestError;
+use esker_raftstore::{ReadMode, RequestError};
 use esker_rpc::proto::kvrpcpb::{Context, PrewriteRequest, PrewriteResponse, ReadSet};
 use esker_rpc::service::Caller;
 
@@ -51,7 +51,10 @@ pub(super) async fn commit(
             reservation.set_commit_ts(commit_ts);
             Some(reservation)
         };
-        let asked = (target, context.clone());
+        // The validation needs no quorum of its own. The timestamp is granted only if it was issued
+        // in the term of the write, so that write proves that this store led in between.
+        let start = Some(storage.store().read_start_in(ReadMode::Lease));
+        let asked = (Target { start, ..target }, context.clone());
         let errors = match storage.validate_reads(asked, &reads, commit_ts, caller).await {
             _ if attempt > 0 && bug!(MoveCommitWithoutValidation) => Vec::new(),
             Ok((locks, _)) => locks,
