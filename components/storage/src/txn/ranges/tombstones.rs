@@ -76,7 +76,7 @@ impl<'a> Stack<'a> {
 
     /// The oldest tombstone after `ts`, which is the one that deleted a version at `ts`.
     pub fn first_above(self, ts: Timestamp) -> Option<Version> {
-        self.above(ts).timestamps.last().map(version)
+        self.above(ts).entries.last().map(version)
     }
 
     /// The tombstones after `ts`.
