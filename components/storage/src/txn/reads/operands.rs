@@ -11,6 +11,8 @@ use esker_mutants::bug;
 use esker_rpc::admission::responses::ResponsePermit;
 use esker_rpc::proto::kvrpcpb::{GetRequest, GetResponse};
 use esker_rpc::service::Caller;
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
 use tokio::time::{Instant, sleep};
 
 use super::get::get;
@@ -72,7 +74,17 @@ impl ReadContext {
 
 /// Reads the newest value of a counter. A busy counter always has an undecided entry, but only a
 /// few can precede a fresh timestamp. So the read takes one, and waits for these.
-pub(super) async fn get_newest(
+///
+/// The future is boxed because it calls `get`, which calls this function.
+pub(super) fn get_newest<'a>(
+    storage: &'a Storage,
+    request: &'a GetRequest,
+    caller: Caller,
+) -> BoxFuture<'a, Result<(GetResponse, ResponsePermit), StorageError>> {
+    get_at_fresh_ts(storage, request, caller).boxed()
+}
+
+async fn get_at_fresh_ts(
     storage: &Storage,
     request: &GetRequest,
     caller: Caller,
@@ -87,7 +99,7 @@ pub(super) async fn get_newest(
     }
     let until = Instant::now() + MAX_WAIT;
     loop {
-        match Box::pin(get(storage, &request, caller.clone())).await {
+        match get(storage, &request, caller.clone()).await {
             Err(StorageError::Key(error)) if error.locked.is_some() && Instant::now() < until => {}
             outcome => return outcome,
         }

@@ -9,10 +9,11 @@
 
 use std::collections::{BTreeSet, HashMap};
 use std::mem::take;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use esker_common::quota::AsyncPermit;
+use esker_model::{PeerId, RegionId, Term};
 use esker_raftstore::{Leaseholder, Mutation, RequestError};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
@@ -44,11 +45,19 @@ const MUTATION_BYTES: usize = 32;
 /// The batches of a store.
 #[derive(Default)]
 pub(super) struct Batches {
-    /// Keyed by the hash of the counter.
-    open: Mutex<HashMap<u64, Arc<Batch>>>,
+    /// The future that runs a batch owns it, so nobody joins one that will never run.
+    open: Mutex<HashMap<BatchKey, Weak<Batch>>>,
     /// A batch holds its counter's turn from its closing until it releases its latches. The
     /// counter's own latch would not do, because all latches must be acquired in one order.
     turns: Latches,
+}
+
+/// What a batch's members have in common: the hash of the counter, the region, the version of its
+/// range, and the peer and the term if their requests name them.
+type BatchKey = (u64, RegionId, u64, Option<PeerId>, Option<Term>);
+
+fn batch_key(counter: u64, Target { region, context, .. }: Target) -> BatchKey {
+    (counter, region, context.epoch.version, context.peer, context.term)
 }
 
 struct Batch {
@@ -126,15 +135,14 @@ impl Storage {
             Member { keys, needs, command, is_decided: false, _permits: (permit, waiting) };
         let batch = {
             let mut open = scheduler.batches.open.lock();
-            if let Some(batch) = open.get(&counter)
-                && (batch.target.region, batch.target.context) == (target.region, target.context)
+            if let Some(batch) = open.get(&batch_key(counter, target)).and_then(Weak::upgrade)
                 && batch.members.lock().len() < MAX_BATCH_COMMANDS
             {
                 batch.members.lock().push(member);
                 return Ok(Inline::default());
             }
             let batch = Arc::new(Batch { target, members: Mutex::new(vec![member]) });
-            open.insert(counter, batch.clone());
+            open.insert(batch_key(counter, target), Arc::downgrade(&batch));
             batch
         };
         Ok(scheduler.inline.begin(self.clone().run_batch(counter, batch), true))
@@ -172,7 +180,8 @@ impl Storage {
             }
             if !members.is_empty() {
                 let later = Arc::new(Batch { target, members: Mutex::new(members) });
-                scheduler.batches.open.lock().entry(counter).or_insert_with(|| later.clone());
+                let key = batch_key(counter, target);
+                scheduler.batches.open.lock().entry(key).or_insert_with(|| Arc::downgrade(&later));
                 drop(scheduler.inline.begin(self.clone().run_batch(counter, later), false));
             }
         };
@@ -182,9 +191,9 @@ impl Storage {
 
 impl Batches {
     fn close(&self, counter: u64, batch: &Arc<Batch>) {
-        let mut open = self.open.lock();
-        if open.get(&counter).is_some_and(|open| Arc::ptr_eq(open, batch)) {
-            open.remove(&counter);
+        let (mut open, key) = (self.open.lock(), batch_key(counter, batch.target));
+        if open.get(&key).is_some_and(|open| open.as_ptr() == Arc::as_ptr(batch)) {
+            open.remove(&key);
         }
     }
 }
