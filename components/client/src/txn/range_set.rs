@@ -205,7 +205,8 @@ impl TxnClient {
         ranges: &[KeyRange],
         route: &Route,
     ) -> (Vec<KeyRange>, Vec<KeyRange>) {
-        let held = self.kv.keys_in::<R>(route).expect("the region holds the first key");
+        // Only a bound above every valid key leads to a region without keys. Its store refuses that.
+        let held = self.kv.keys_in::<R>(route).unwrap_or_default();
         let inside = ranges.iter().filter_map(|range| range.intersection(&held));
         let above = ranges.iter().filter_map(|range| from_key(range, held.end()));
         (inside.collect(), above.collect())

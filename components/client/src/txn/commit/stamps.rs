@@ -40,6 +40,9 @@ const ONE_PHASE_LEADS_MS: [u64; 6] = [0, 2, 6, 16, 40, 100];
 const MIN_LEAD: Duration = Duration::from_millis(2);
 const MAX_FIRST_LEAD: Duration = Duration::from_millis(100);
 
+/// What each versionstamped key adds to that lead.
+const LEAD_PER_KEY: Duration = Duration::from_micros(30);
+
 /// The most timestamps that a two-phase commit tries.
 const MAX_ROUNDS: u32 = 12;
 
@@ -51,13 +54,13 @@ const AHEAD_LOGICAL: std::ops::Range<u64> = 2048..4000;
 pub(in crate::txn) struct Stamped {
     prefix: Bytes,
     index: u32,
-    value: Bytes,
+    mutation: Mutation,
 }
 
 impl Stamped {
     pub(in crate::txn) fn new(mutation: Mutation, placeholder: Placeholder) -> Self {
         let prefix = mutation.key.slice(..placeholder.prefix_bytes as usize);
-        Stamped { prefix, index: placeholder.index, value: mutation.value }
+        Stamped { prefix, index: placeholder.index, mutation }
     }
 }
 
@@ -97,8 +100,7 @@ impl Commit<'_> {
         let mutation = |stamped: &Stamped| Mutation {
             op: Op::Insert.into(),
             key: stamped_key(&stamped.prefix, commit, first + stamped.index),
-            value: stamped.value.clone(),
-            ..Default::default()
+            ..stamped.mutation.clone()
         };
         self.stamped.iter().map(mutation).collect()
     }
@@ -150,7 +152,8 @@ impl Commit<'_> {
         progress: &mut Progress,
         took: Duration,
     ) -> Result<(), ClientError> {
-        let mut lead = (took * 2).clamp(MIN_LEAD, MAX_FIRST_LEAD);
+        let mut lead =
+            (took * 2).clamp(MIN_LEAD, MAX_FIRST_LEAD) + LEAD_PER_KEY * self.stamped.len() as u32;
         for _ in 0..MAX_ROUNDS {
             self.discard_stamps(progress).await?;
             let began = Instant::now();
