@@ -181,7 +181,7 @@ mod tests {
             }
             prop_assert!(cache.ranges.lock().len() <= MAX_RANGES);
             for &(ts, from, count) in &reads {
-                let last = [key(starts(from, count).last().unwrap())];
+                let last = [key(starts(from, count).next_back().unwrap())];
                 prop_assert!(cache.min_commit_ts(&last, &[], Timestamp(1), Timestamp(1)).0 > ts);
             }
         }
