@@ -94,7 +94,7 @@ async fn start() -> (Cluster, Operator) {
 /// Splits a worker's keys into regions, the last of which ends where they do.
 async fn split(operator: &Operator, layout: Layout, worker: usize, regions: usize) {
     let parts = (0..regions).map(|part| model::key(worker, part * model::KEYS / regions));
-    let keys = parts.chain([model::end(worker)]).map(|key| layout.bound(&key)).collect();
+    let keys = parts.chain([model::end(worker)]).map(|key| layout.bound(&key));
     operator.kv().split_region(keys).await.expect("the regions split");
     let range = layout.range(&model::start(worker), &model::end(worker));
     eventually("placement hears of the regions", MAX_WAIT, async || {

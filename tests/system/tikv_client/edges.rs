@@ -137,7 +137,7 @@ async fn a_reverse_scan_over_several_regions_is_refused_where_the_client_begins_
     for key in &letters {
         client.put(key.clone(), "v").await.expect("a put");
     }
-    operator.kv().split_region(vec!["p/d".into(), "p/f".into()]).await.expect("the regions split");
+    operator.kv().split_region(["p/d", "p/f"]).await.expect("the regions split");
     let prefix = || b"p/".to_vec()..b"p0".to_vec();
     for limit in [1, 3, 100] {
         let said = refusal(client.scan_reverse(prefix(), limit)).await;
