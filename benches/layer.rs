@@ -151,7 +151,7 @@ async fn serve(directory: &str, address: &str, members: &str) -> Outcome<()> {
     let builder = builder.function("sum", |call| {
         let mut sum = 0u64;
         while let Some((_, value)) = call.next_row() {
-            sum = sum.wrapping_add(amount(value));
+            sum = sum.wrapping_add(amount(&value));
         }
         call.emit(sum.to_le_bytes());
         Ok(())
