@@ -112,11 +112,6 @@ pub(crate) async fn run(
             argument.len()
         )));
     }
-    let Some((function, threads)) = storage.shared.functions.0.get(&name) else {
-        // A client can send any name, so it must not become a label.
-        metrics::counter!("esker_function_unknown_total").increment(1);
-        return Ok((failed(Cause::Unknown, String::new()), ResponsePermit::default()));
-    };
     let is_in_keyspace = context.as_ref().is_some_and(|it| it.api_version() == ApiVersion::V2);
     let prefix = start_key.get(..KEYSPACE_PREFIX_BYTES).filter(|_| is_in_keyspace);
     let prefix = prefix.map(Bytes::copy_from_slice).unwrap_or_default();
@@ -124,6 +119,12 @@ pub(crate) async fn run(
     let scan = ScanRequest { context, start_key, end_key, version, key_only, ..Default::default() };
     // Only this request owns the rows, so a function that never returns pins no view.
     let rows = Arc::new(Mutex::new(Rows::open(storage, scan, threads::RUN_SLICE).await?));
+    // The view comes first, so that a node which no longer serves the region redirects its client.
+    let Some((function, threads)) = storage.shared.functions.0.get(&name) else {
+        // A client can send any name, so it must not become a label.
+        metrics::counter!("esker_function_unknown_total").increment(1);
+        return Ok((failed(Cause::Unknown, String::new()), ResponsePermit::default()));
+    };
     // The copy keeps the incoming message from staying in memory with such a function.
     let call = Call::new(&rows, Bytes::copy_from_slice(&argument), prefix);
     let label = name.unwrap_or_else(|| COUNT_LABEL.to_owned());
