@@ -233,20 +233,14 @@ fn a_full_shared_lock_makes_further_operands_wait_for_its_oldest_entry() {
 }
 
 #[test]
-fn a_transaction_on_many_full_shared_locks_is_finished_in_parts() {
+fn more_shared_locks_than_fit_into_an_entry_when_full_are_committed_in_parts() {
     let (c, s) = Stores::one();
-    let counters: Vec<String> = (0..200).map(|number| format!("k{number:03}")).collect();
-    let (adds, primary) =
-        (counters.iter().map(|key| add(key, 1)).collect::<Vec<_>>(), "p".repeat(4_000));
-    let txns = [(); 10].map(|()| c.begin(&primary));
-    for (t, part) in adds.chunks(100).flat_map(|part| txns.iter().map(move |t| (t, part))) {
-        s.ok(t.prewrite(part));
-    }
-    let (before, commit_ts) = (s.last(), c.ts());
-    let keys = counters.iter().map(|key| bytes(key)).collect();
-    s.ok(CommitRequest { keys, ..txns[0].commit(&[], commit_ts) });
-    assert_eq!(s.last().0 - before.0, 2);
-    assert_eq!(s.idle(txns[0].secondaries(&["k199"])).commit_ts, commit_ts);
+    let (t, adds) = (c.begin("k0"), Vec::from_iter((0..200).map(|at| add(&format!("k{at}"), 1))));
+    s.ok(t.prewrite(&adds));
+    let (before, keys) = (s.last(), adds.into_iter().map(|mutation| mutation.key).collect());
+    s.ok(CommitRequest { keys, ..t.commit(&[], c.ts()) });
+    assert_eq!((s.last().0 - before.0, s.locked()), (2, String::new()));
+    assert_eq!(s.ok(scan(c.ts())).pairs.len(), 200);
 }
 
 #[test]

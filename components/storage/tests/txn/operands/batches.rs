@@ -71,8 +71,9 @@ fn a_failed_member_and_a_repeated_one_leave_the_others_of_their_batch_alone() {
 fn members_that_write_the_same_other_key_do_not_share_a_view() {
     let (c, s) = Stores::three();
     let ([winner, loser], _) = behind_a_write(&c, &s, || {
-        let txns = [c.begin("k"), c.begin("k")];
-        txns.map(|t| s.start(t.one_phase(&[add("k", 1), put("row", &t.start.to_string())])))
+        let (older, younger) = (c.begin("k"), c.begin("k"));
+        [younger, older]
+            .map(|t| s.start(t.one_phase(&[add("k", 1), put("row", &t.start.to_string())])))
     });
     winner.ok();
     loser.fails("conflict");
