@@ -100,7 +100,7 @@ fn a_range_is_locked_first_and_then_waits_for_the_writers_in_it() {
     s.ok(writer.lock(&["b"]));
     let waiting = s.queue(wait_for_range(&t, "a..e"));
     assert_eq!(s.waits(), [(t.start, writer.start)]);
-    s.fails(c.begin("c").prewrite(&[put("c", "1")]), "locked");
+    s.start(c.begin("c").prewrite(&[put("c", "1")])).fails("locked");
     s.ok(writer.one_phase(&[put("b", "1")]));
     waiting.ok();
     assert_eq!(s.locks()[0].lock_type(), Op::PessimisticLock);
