@@ -154,7 +154,7 @@ fn visit<'a>(
         if is_reverse { Scanned(to, from) } else { Scanned(from, to) }
     };
     let mutated_ranges = |all: &'a [kvrpcpb::RangeMutation]| {
-        all.iter().map(|range| Whole(&range.start_key, &range.end_key))
+        all.iter().map(|range| Deleted(&range.start_key, &range.end_key))
     };
     let read_set = |reads: &'a kvrpcpb::ReadSet| {
         keys(&reads.keys).chain(reads.ranges.iter().map(|of| Scanned(&of.start_key, &of.end_key)))

@@ -322,3 +322,18 @@ fn a_read_takes_no_outcome_from_a_transaction_that_only_shares_its_start() {
     assert_eq!(knowing(&start, &[]), "a/1:locked");
     assert_eq!(knowing(&[], &start), "a/1:locked b/1=forged");
 }
+
+#[test]
+fn a_transaction_that_deletes_all_keys_skips_those_of_other_owners() {
+    let (c, s) = Stores::one();
+    c.commit(&[put("a", "1"), put("z", "1")]);
+    enforce(&c, table(&c));
+    v2(&s).ok(c.begin(SHOP).one_phase(&[put(SHOP, "1")]));
+    let (t, ranges) =
+        (c.begin("0"), vec![RangeMutation { op: Op::Del.into(), ..Default::default() }]);
+    s.ok(PrewriteRequest { ranges, ..t.prewrite(&[op(Op::Lock, "0")]) });
+    assert_eq!(v2(&s).value(SHOP, c.ts()), "1");
+    s.ok(t.resolve(c.ts()));
+    assert_eq!((s.ok(scan(c.ts())).pairs, s.locked()), (vec![], String::new()));
+    assert_eq!(v2(&s).value(SHOP, c.ts()), "1");
+}

@@ -48,7 +48,7 @@ fn too_many_tombstones() -> StorageError {
 }
 
 impl RangeWrites {
-    /// Validates the ranges of a request. Returns `None` if it has none.
+    /// Validates the ranges of a request, and leaves out the keys of other owners. Returns `None` if it has none.
     pub fn of(
         storage: &Storage,
         target: &Target,
@@ -71,10 +71,10 @@ impl RangeWrites {
             if let Some(first) = first_key(&range) {
                 Key::check(target, &first.plain)?;
             }
-            ranges.push((range, kind));
+            ranges.extend(storage.own_txn_parts(Some(&range)).into_iter().map(|part| (part, kind)));
         }
         let floor = Timestamp::ZERO;
-        Ok((!ranges.is_empty()).then(|| RangeWrites {
+        Ok((!asked.is_empty()).then(|| RangeWrites {
             storage: storage.clone(),
             ranges,
             floor,
