@@ -163,6 +163,16 @@ async fn range_deletions_counters_and_queues_work_inside_a_keyspace() -> Outcome
     assert_eq!(emptied.range(..).to_vec().await?, pairs([("kept", "v")]));
     assert_eq!(full.count(..).await?, 4);
     assert_untouched(&others).await?;
+
+    // A plain range passes over the keyspaces that lie within it.
+    for pessimistic in [false, true] {
+        let mut txn = world.client.begin(options(true, true, pessimistic)).await?;
+        txn.delete_range(..).await?;
+        assert_eq!(world.client.snapshot(txn.commit().await?).count(..).await?, 0);
+        world.write(&["a".into(), "z".into()], "other").await;
+    }
+    assert_eq!(shop.snapshot(shop.timestamp().await?).get("kept").await?, some("v"));
+    assert_untouched(&others).await?;
     world.stop().await;
     Ok(())
 }

@@ -156,12 +156,27 @@ pub(in crate::server) async fn put(
 /// Creates a keyspace, in a range without plain keys unless `id` is given. Its regions are split
 /// when the first client loads it.
 pub(in crate::server) async fn create(
+    leader_state: &Arc<LeaderState>,
+    name: &str,
+    id: Option<u64>,
+    config: HashMap<String, String>,
+) -> Result<KeyspaceMeta, Refusal> {
+    let claims = Arc::clone(&leader_state.ownership.claims).lock_owned().await;
+    let (claimant, name) = (Arc::clone(leader_state), name.to_owned());
+    // The claim runs as its own task, because it can outlast the timeout of a client's attempt.
+    let task = tokio::spawn(metrics::scoped(async move {
+        let _claims = claims;
+        claim_and_put(&claimant, &name, id, config).await
+    }));
+    task.await.unwrap_or_else(|_| Err(leader_state.deposed().into()))
+}
+
+async fn claim_and_put(
     leader_state: &LeaderState,
     name: &str,
     id: Option<u64>,
     config: HashMap<String, String>,
 ) -> Result<KeyspaceMeta, Refusal> {
-    let _claims = leader_state.ownership.claims.lock().await;
     let check = |facts: &Facts| {
         facts.keyspaces.check_create(name, id, config.clone(), leader_state.time_s())
     };
