@@ -10,8 +10,8 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use esker_rpc::ownership::{DEFAULT_KEYSPACE_ID, ETCD_KEYSPACE_ID};
 pub use esker_rpc::ownership::owns_range;
+use esker_rpc::ownership::{DEFAULT_KEYSPACE_ID, ETCD_KEYSPACE_ID};
 use esker_rpc::proto::keyspacepb::{Claim, KeyspaceMeta, KeyspaceState};
 use prost::Message as _;
 use thiserror::Error;

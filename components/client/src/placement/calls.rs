@@ -157,6 +157,7 @@ impl PlacementClient {
 
 // For Esker's own crates.
 #[doc(hidden)]
+#[deprecated = "moving"]
 impl PlacementClient {
     /// All members and the one that leads. [`AdminClient::members`](crate::AdminClient::members)
     /// also asks each for its state.

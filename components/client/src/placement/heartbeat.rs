@@ -45,6 +45,7 @@ const MAX_WAITING_STEPS: usize = 1024;
 const MAX_QUEUED_HEARTBEATS: usize = 64;
 
 #[doc(hidden)]
+#[deprecated = "moving"]
 impl PlacementClient {
     /// For stores. Sends heartbeats to the current leader, with their headers filled in, and
     /// returns the scheduling commands that come back. While no leader is reachable, heartbeats

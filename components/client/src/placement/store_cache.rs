@@ -28,6 +28,7 @@ pub(super) struct Cached {
 }
 
 #[doc(hidden)]
+#[deprecated = "moving"]
 impl PlacementClient {
     /// A store as placement describes it, or the cached description if placement does not respond
     /// soon. A cached address may belong to another store by now.

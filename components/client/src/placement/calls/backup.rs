@@ -18,6 +18,7 @@ impl_has_header!(
 );
 
 #[doc(hidden)]
+#[deprecated = "moving"]
 impl PlacementClient {
     /// Reports that a store is about to delete the versions of a range, or has deleted them.
     pub async fn record_bypass(&self, bypass: Bypass) -> Result<(), ClientError> {

@@ -68,6 +68,7 @@ impl PlacementClient {
 
 // For Esker's own crates.
 #[doc(hidden)]
+#[deprecated = "moving"]
 impl PlacementClient {
     /// The state of garbage collection. Only Esker's placement driver serves this call.
     pub async fn gc_status(&self) -> Result<GcStatus, ClientError> {

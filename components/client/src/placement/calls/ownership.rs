@@ -12,6 +12,7 @@ use crate::placement::{HasHeader, PlacementClient};
 impl_has_header!(GetOwnershipResponse);
 
 #[doc(hidden)]
+#[deprecated = "moving"]
 impl PlacementClient {
     /// For stores and bulk operations: the table of key ownership. With `claims_default`, the
     /// keyspace `DEFAULT` first claims its keys. A leader of release 0.2.0 has no table, so the

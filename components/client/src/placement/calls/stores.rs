@@ -24,6 +24,7 @@ impl_has_header!(
 );
 
 #[doc(hidden)]
+#[deprecated = "moving"]
 impl PlacementClient {
     /// Starts or cancels the decommissioning of a store, and returns at once, with the reason if
     /// placement refuses. `successor` is the store that takes over its replicas, if there is one.

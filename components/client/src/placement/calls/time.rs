@@ -38,6 +38,7 @@ impl ClusterClock {
 }
 
 #[doc(hidden)]
+#[deprecated = "moving"]
 impl PlacementClient {
     /// The time by which the cluster's raw values expire. Under a leader of release 0.2.0 it is this machine's.
     ///

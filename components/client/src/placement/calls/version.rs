@@ -80,6 +80,7 @@ impl<T> HasHeader for Headerless<T> {
 }
 
 #[doc(hidden)]
+#[deprecated = "moving"]
 impl PlacementClient {
     /// The cluster version, and what keeps it from advancing.
     pub async fn cluster_version(&self) -> Result<ClusterVersionStatus, ClientError> {
