@@ -204,6 +204,15 @@ async fn an_open_scan_ends_with_the_prefix_across_any_regions() {
         );
         let snapshot = tenant_txns.snapshot(tenant_txns.timestamp().await.expect("a timestamp"));
         assert_eq!(keys(snapshot.scan("m/", "", 10).await.expect("a scan")), ["m/1t", "m/5t"]);
+        // The validation of an open scan covers the tenant's keys, and tells nothing about others.
+        for (changed, commits) in [("zt", true), ("m/5t", false)] {
+            let mut txn = tenant_txns.begin_optimistic().await.expect("a transaction");
+            assert_eq!(txn.range("m/"..).to_vec().await.expect("a scan").len(), 2);
+            txn.put("m/1t", "v").await.expect("a put");
+            admin_txns.put(changed, "v").await.expect("a transaction");
+            let outcome = txn.commit().await.map(drop).map_err(|error| error.kind());
+            assert_eq!(outcome, if commits { Ok(()) } else { Err(esker::ErrorKind::Conflict) });
+        }
         assert_denied(tenant.scan("", "", 10).await);
         assert_denied(tenant.scan("m/", "zz", 10).await);
         assert_denied(snapshot.scan("a", "b", 10).await);
