@@ -54,7 +54,7 @@ async fn a_slow_transaction_names_the_lock_while_it_waits_and_when_it_ends() {
             let seen =
                 async || log.with_message("still waiting for a lock").pop().ok_or("no".into());
             let waiting = eventually("the wait is logged", MAX_WAIT, seen).await;
-            assert_eq!(waiting["fields"]["key"], "a/\\x0a");
+            assert_eq!(waiting["fields"]["key"], "a/\\x0A");
             assert_eq!(waiting["fields"]["holder"], holder_ts.0);
             holder.rollback().await.expect("the lock is released");
         };
@@ -73,7 +73,7 @@ async fn a_slow_transaction_names_the_lock_while_it_waits_and_when_it_ends() {
         let [slow] = &slow[..] else { panic!("not one event: {slow:?}") };
         assert_eq!(slow["level"], "WARN");
         let fields = &slow["fields"];
-        assert_eq!(fields["lock_key"], "a/\\x0a");
+        assert_eq!(fields["lock_key"], "a/\\x0A");
         assert_eq!(fields["lock_holder"], holder_ts.0);
         assert_eq!(fields["attempts"], stats.attempts);
         assert_eq!(fields["locks_ms"], stats.locks.as_millis() as u64);
@@ -141,7 +141,7 @@ async fn raw_and_transactional_operations_are_spans() {
         for name in ["kv.put", "kv.get", "txn.begin", "txn.get", "scan", "txn.commit"] {
             assert!(has(name), "no span {name} in {spans:?}");
         }
-        assert_eq!(of_key("raw\\x1b").len(), 2);
+        assert_eq!(of_key("raw\\x1B").len(), 2);
         let get = of_key("a/k")[0];
         assert_eq!(get["span"]["start_ts"], start.0);
         assert_eq!(get["spans"][0]["name"], "transaction");

@@ -7,9 +7,11 @@
 //! |---|---|
 //! | fewer than [`CONFLICTS_BEFORE_LOCKING`] | nothing |
 //! | fewer than [`CONFLICTS_BEFORE_LOCKING_ALL`] | the keys and ranges that had conflicts, and the keys that the last attempt wrote |
-//! | more, or one after a long attempt | also all else that the last attempt read |
+//! | more | also all else that the last attempt read |
 //!
 //! The middle step leaves alone what every transaction reads and hardly any writes, such as a catalog.
+//! A long attempt that loses goes to the next step at once. It skips none, because under overload all
+//! attempts are long, and they would then queue for the catalog.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -23,7 +25,7 @@ use crate::error::ClientError;
 const CONFLICTS_BEFORE_LOCKING: u32 = 2;
 const CONFLICTS_BEFORE_LOCKING_ALL: u32 = 5;
 
-/// An attempt that took this long is too expensive to lose twice.
+/// An attempt that took this long is too expensive to repeat without more locks.
 const LONG_ATTEMPT: Duration = Duration::from_secs(1);
 
 /// The most keys with conflicts that are remembered. Each is locked by a request of its own.
@@ -65,14 +67,16 @@ impl Escalation {
         }
     }
 
-    pub(super) fn note_conflict(&mut self, error: &ClientError) {
-        self.conflicts += 1;
-        if self.was_long {
-            self.conflicts = self.conflicts.max(CONFLICTS_BEFORE_LOCKING_ALL);
-        }
+    /// Returns whether the next attempt goes to the next step of the table.
+    pub(super) fn note_conflict(&mut self, error: &ClientError) -> bool {
+        let steps = [CONFLICTS_BEFORE_LOCKING, CONFLICTS_BEFORE_LOCKING_ALL];
+        let next_step = steps.into_iter().find(|step| *step > self.conflicts);
+        let is_long = std::mem::take(&mut self.was_long);
+        self.conflicts = next_step.filter(|_| is_long).unwrap_or(self.conflicts + 1);
         if self.contended.len() < MAX_CONTENDED_KEYS {
             self.contended.extend(error.key().cloned());
         }
+        next_step == Some(self.conflicts)
     }
 
     /// Notes that [`lock`](Self::lock) was refused. Returns whether there is less left to lock.

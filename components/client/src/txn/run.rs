@@ -129,13 +129,23 @@ struct Runner {
     escalation: Escalation,
     /// When the closure of the current attempt was called.
     called: Instant,
+    /// Why the previous attempt failed. The last one may have had too little time to find a cause.
+    retried: Option<ClientError>,
 }
 
 impl Runner {
     fn new(client: &TxnClient, options: TxnOptions) -> Self {
         let (client, profile) = client.profiled(true);
         let (backoff, called) = (Backoff::new(MIN_PAUSE, MAX_PAUSE), profile.began());
-        Runner { client, profile, options, backoff, escalation: Escalation::default(), called }
+        Runner {
+            client,
+            profile,
+            options,
+            backoff,
+            escalation: Escalation::default(),
+            called,
+            retried: None,
+        }
     }
 
     async fn run<T, E: From<ClientError>>(
@@ -232,18 +242,15 @@ impl Runner {
         if !is_transient(&failure) {
             return Err(failure);
         }
-        let was_locking = self.escalation.is_locking();
-        if failure.is_retryable() {
-            self.escalation.note_conflict(&failure);
-        }
-        // The default deadline must not deny a long transaction the one attempt that cannot lose.
-        let is_owed =
-            !was_locking && self.escalation.is_locking() && self.client.kv.time_left().is_none();
+        let escalates = failure.is_retryable() && self.escalation.note_conflict(&failure);
+        // The default deadline must not deny a long transaction the attempts that take locks.
+        let is_owed = escalates && self.client.kv.time_left().is_none();
         let pause = self.backoff.step();
         if pause >= self.time_left() && !is_owed {
             return Err(self.timed_out(Some(failure)));
         }
         tracing::debug!(target: "esker::client", error = %failure, ?pause, "running again");
+        self.retried = Some(failure);
         let _timer = self.client.kv.time(Phase::Backoff);
         sleep(pause).await;
         Ok(())
@@ -256,14 +263,19 @@ impl Runner {
 
     fn timed_out(&self, failure: Option<ClientError>) -> ClientError {
         let attempts = self.profile.stats().attempts;
+        let mut reason = match &failure {
+            Some(failure) => format!("attempt {attempts} failed: {failure}"),
+            None => format!("the closure of attempt {attempts} had not returned"),
+        };
+        if let Some(retried) = &self.retried {
+            reason = format!("{reason}; before that: {retried}");
+        }
+        let key = failure.iter().chain(&self.retried).find_map(ClientError::key);
         ClientError::Deadline {
             call: "transaction",
-            key: failure.as_ref().and_then(ClientError::key).cloned().unwrap_or_default(),
+            key: key.cloned().unwrap_or_default(),
             waited: waited_since(self.profile.began()),
-            reason: match failure {
-                Some(failure) => format!("attempt {attempts} failed: {failure}"),
-                None => format!("the closure of attempt {attempts} had not returned"),
-            },
+            reason,
         }
     }
 }
