@@ -12,6 +12,7 @@ use esker::{
 };
 use esker_model::memcomparable;
 
+use crate::common::http::post;
 use crate::common::operator::Operator;
 use crate::common::process::MAX_WAIT;
 
@@ -35,6 +36,8 @@ async fn start(
     let options = ClusterOptions { stores, ..ClusterOptions::default() };
     let customize = |number, node: NodeBuilder| register(number, node.function("rows", rows));
     let cluster = Cluster::start_with(options, customize).await.expect("the cluster starts");
+    // Leaders stay where a test puts them.
+    post(cluster.placement_address(), "/pd/api/v1/config", r#"{"leader-schedule-limit":0}"#).await;
     let db = cluster.txn_client().await.expect("a client");
     (cluster, db)
 }

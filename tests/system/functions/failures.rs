@@ -51,6 +51,20 @@ async fn assert_serves(cluster: &Cluster, db: &TxnClient) {
     assert!(cluster.failed().now_or_never().is_none());
 }
 
+#[cfg(target_os = "linux")]
+fn function_threads_at_lowest_priority() -> usize {
+    /// The position of the nice value among the fields that follow a thread's name.
+    const NICE: usize = 16;
+    let threads = std::fs::read_dir("/proc/self/task").unwrap();
+    let states =
+        threads.filter_map(|it| std::fs::read_to_string(it.ok()?.path().join("stat")).ok());
+    let is_lowest = |state: &String| {
+        let fields = state.split_once("(esker-function) ");
+        fields.is_some_and(|(_, fields)| fields.split(' ').nth(NICE) == Some("19"))
+    };
+    states.filter(is_lowest).count()
+}
+
 async fn await_metric(node: &Node, line: &str) {
     eventually(line, MAX_WAIT, async || {
         let metrics = node.metrics().await;
@@ -121,6 +135,7 @@ async fn a_function_that_one_node_lacks_fails_where_that_node_leads() {
     let error = call_on(1).await.unwrap_err();
     assert!(matches!(error, ClientError::Function { failure: FunctionFailure::Unknown, .. }));
     assert_eq!(error.kind(), ErrorKind::NotFound);
+    // The client asks the former leader first.
     assert_eq!(call_on(0).await.unwrap().len(), 1);
     cluster.stop().await;
 }
@@ -179,6 +194,8 @@ async fn a_function_that_never_returns_takes_a_bounded_number_of_threads() {
     let failures = join_all((0..128).map(|_| failure(snapshot.call("hang", .., "")))).await;
     assert_eq!(failures, vec![FunctionFailure::TimeLimit; 128]);
     assert_eq!(failure(snapshot.call("hang", .., "")).await, FunctionFailure::Stuck);
+    #[cfg(target_os = "linux")]
+    assert!(function_threads_at_lowest_priority() >= 128);
     assert_serves(&cluster, &db).await;
 
     drop(closed);
