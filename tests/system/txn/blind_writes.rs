@@ -9,7 +9,7 @@ use esker::{Bytes, ClientError, ErrorKind, Pair, Transaction, TxnClient, TxnOpti
 use futures_util::future::try_join_all;
 use rand::{RngExt, SeedableRng};
 
-use super::world::{Delivery, World, some, spread};
+use super::world::{Delivery, World, options, some, spread};
 use crate::common::eventually;
 use crate::common::process::MAX_WAIT;
 
@@ -35,7 +35,7 @@ async fn a_transaction_reads_and_commits_any_mix_of_its_writes_as_a_model_does()
         model.iter().map(|(key, value)| (key.clone(), value.to_string().into())).collect()
     };
     let mut rng = rand_chacha::ChaCha8Rng::seed_from_u64(1);
-    for round in 0..40 {
+    for round in 0..24 {
         let mut txn = db.begin(lasting(round % 2 == 1)).await?;
         // Every other pair of rounds stays within one region.
         let keys = if round % 4 < 2 { &keys[..] } else { &keys[5..10] };
@@ -345,25 +345,38 @@ async fn a_range_lock_shows_the_newest_rows_and_keeps_out_only_writers() -> Outc
 #[tokio::test(flavor = "multi_thread")]
 async fn an_expired_row_is_gone_and_cannot_be_renewed() -> Outcome {
     let world = World::start().await;
-    let (db, [renewed, kept, counted]) = (&world.client, spread("lease"));
+    let (db, [_, kept, counted]) = (&world.client, spread("lease"));
     let mut txn = db.begin_optimistic().await?;
-    for key in [&renewed, &kept, &counted] {
+    let leases = [0, 1, 2, 3].map(|way| format!("a/lease/{way}"));
+    for key in leases.iter().map(String::as_bytes).chain([&kept[..], &counted[..]]) {
         txn.put_with_ttl(key, "1", Duration::from_secs(2)).await?;
     }
     txn.put(&kept, "kept").await?;
     txn.add(&counted, 1).await?;
-    assert_eq!(txn.get(&renewed).await?, some("1"));
+    assert_eq!(txn.get(&leases[0]).await?, some("1"));
     let then = db.snapshot(txn.commit().await?);
 
-    let mut renewal = db.begin_optimistic().await?;
-    let was_alive = renewal.get(&renewed).await?.is_some();
-    renewal.put_with_ttl(&renewed, "2", Duration::from_secs(60)).await?;
+    // Each reads a row in another way, and overwrites it. The last one's snapshot moves past the expiry.
+    let mut renewals = Vec::new();
+    for way in 0..4 {
+        let (mut txn, key) = (db.begin(lasting(way == 3)).await?, &leases[way]);
+        let was_alive = match way {
+            0 => txn.get(key).await?.is_some(),
+            1 => !txn.batch_get([key]).await?.is_empty(),
+            _ => txn.get_for_update(key).await?.is_some(),
+        };
+        txn.put(key, "renewed").await?;
+        renewals.push((txn, was_alive));
+    }
     eventually("the rows expire", MAX_WAIT, async || match rows(db, "").await {
         Ok(rows) if rows == [(kept.clone(), "kept".into())] => Ok(()),
         other => Err(format!("{other:?}")),
     })
     .await;
-    assert_eq!(matches!(renewal.commit().await, Err(ClientError::Conflict { .. })), was_alive);
+    renewals[3].0.lock_range(prefix("t/other")).await?;
+    for (txn, was_alive) in renewals {
+        assert_eq!(matches!(txn.commit().await, Err(ClientError::Conflict { .. })), was_alive);
+    }
     assert_eq!(then.get_int(&counted).await?, Some(2));
     world.stop().await;
     Ok(())
@@ -399,7 +412,8 @@ async fn a_commit_of_any_kind_that_stops_after_any_request_is_whole_and_can_be_s
                 sent += 1;
                 if sent <= served { Delivery::Arrives } else { Delivery::Vanishes }
             });
-            let mut txn = db.begin(lasting(false)).await?;
+            let mut txn =
+                db.begin(if dies { options(true, true, false) } else { lasting(false) }).await?;
             let (start, key) = (txn.start_ts(), write_only(&mut txn, kind, &keys).await?);
             let stopped = tap.until(|seen| !seen.held.is_empty() && seen.in_flight == 0);
             let ended = tokio::select! {

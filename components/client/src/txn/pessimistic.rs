@@ -21,6 +21,7 @@ use tokio::time::Instant;
 
 use super::background::{Task, log_failure};
 use super::range_set::RangeSet;
+use super::read_set::FirstExpiry;
 use super::resolve::{LockWaiter, Purpose, TxnStatus};
 use super::{Snapshot, TxnClient, TxnOptions, failure, key_size, lock_ttl, millis};
 use crate::error::ClientError;
@@ -168,6 +169,7 @@ impl Locks {
         &mut self,
         key: Bytes,
         since: Since,
+        expiry: &mut FirstExpiry,
     ) -> Result<Option<Bytes>, ClientError> {
         self.check()?;
         // A locked key cannot have changed, unless the lock was lost. In that case, locking it
@@ -175,7 +177,9 @@ impl Locks {
         let since = self.held.get(&key).map_or(since, |as_of| Since::Read(*as_of));
         let mut waiter = LockWaiter::new(&self.client.kv, self.options.lock_wait);
         let guard = ReleaseOnFailure(self);
-        let value = guard.0.acquire(vec![key.clone()], since, true, &mut waiter).await?;
+        let Call { value, expires_at, .. } =
+            guard.0.acquire(vec![key.clone()], since, true, &mut waiter).await?;
+        expiry.note(&key, expires_at);
         // Otherwise a transaction that begins next could read an older value.
         if guard.0.is_ahead {
             guard.0.commit_wait(&key).await?;
@@ -200,14 +204,14 @@ impl Locks {
         Ok(primary.map(|primary| Newer { primary, at: self.for_update }))
     }
 
-    /// Retries until all keys are locked. With `read` there is one key, whose value is returned.
+    /// Retries until all keys are locked. With `read` there is one key, and the call gets its value.
     async fn acquire(
         &mut self,
         keys: Vec<Bytes>,
         since: Since,
         read: bool,
         waiter: &mut LockWaiter,
-    ) -> Result<Option<Bytes>, ClientError> {
+    ) -> Result<Call, ClientError> {
         let primary = self.primary.clone().unwrap_or_else(|| keys[0].clone());
         self.ambiguous.clone_from(&keys);
         let mut call = Call {
@@ -216,6 +220,7 @@ impl Locks {
             since,
             read,
             value: None,
+            expires_at: 0,
             is_lost: false,
             holders: Vec::new(),
         };
@@ -231,11 +236,12 @@ impl Locks {
             let (client, start, ttl) =
                 (self.client.for_background(), self.start, self.options.lock_ttl);
             self.primary = Some(call.primary.clone());
-            let heartbeat = async move { client.keep_alive(call.primary, start, ttl).await };
+            let primary = call.primary.clone();
+            let heartbeat = async move { client.keep_alive(primary, start, ttl).await };
             self.heartbeat = Some(tokio::spawn(heartbeat));
         }
         self.abort_after_deadlock(&ended).await;
-        ended.map(|()| call.value)
+        ended.map(|()| call)
     }
 
     async fn abort_after_deadlock(&mut self, ended: &Result<(), ClientError>) {
@@ -297,6 +303,7 @@ impl Locks {
         let (mut locks, mut is_behind) = (Vec::new(), None);
         for (part, mut response) in completed {
             if response.errors.is_empty() {
+                call.expires_at = response.expires_at;
                 call.value = self.note_locked(part.items, as_of, response);
                 continue;
             }
@@ -427,6 +434,8 @@ struct Call {
     since: Since,
     read: bool,
     value: Option<Bytes>,
+    /// When that value expires, or zero.
+    expires_at: u64,
     /// Whether a lost request may have locked keys that are not recorded as held.
     is_lost: bool,
     /// The transactions whose locks blocked the last request.

@@ -17,8 +17,27 @@ pub const MAX_READ_SET_ENTRIES: usize = 1 << 16;
 /// The largest total size of those keys, and of the bounds of those ranges.
 pub const MAX_READ_SET_BYTES: usize = 16 << 20;
 
+/// Of the rows that were read, the one that expires first. Neither a write nor a lock notices an
+/// expiry, so that row is always validated. While it lives, so do all others.
+#[derive(Default)]
+pub(super) struct FirstExpiry(pub(super) Option<(Timestamp, Bytes)>);
+
+impl FirstExpiry {
+    /// Notes a row, with its expiry as the protocol gives it: zero for none.
+    pub(super) fn note(&mut self, key: &Bytes, expires_at: u64) {
+        if expires_at != 0 {
+            self.merge(FirstExpiry(Some((Timestamp(expires_at), key.clone()))));
+        }
+    }
+
+    pub(super) fn merge(&mut self, other: FirstExpiry) {
+        self.0 = self.0.take().into_iter().chain(other.0).min();
+    }
+}
+
 #[derive(Default)]
 pub(super) struct ReadSet {
+    pub(super) first_expiry: FirstExpiry,
     keys: BTreeSet<Bytes>,
     key_bytes: usize,
     ranges: RangeSet,
@@ -74,8 +93,15 @@ impl ReadSet {
         if let Some(range) = &self.growing {
             ranges.insert(range.clone());
         }
-        let keys = self.keys.iter().filter(|key| !is_protected(key) && !ranges.contains(key));
-        Reads { at, keys: keys.cloned().collect(), ranges: ranges.to_vec() }
+        let mut keys: Vec<Bytes> =
+            self.keys.iter().filter(|key| !is_protected(key)).cloned().collect();
+        if let Some((_, key)) = &self.first_expiry.0
+            && let Err(position) = keys.binary_search(key)
+        {
+            keys.insert(position, key.clone());
+        }
+        keys.retain(|key| !ranges.contains(key));
+        Reads { at, keys, ranges: ranges.to_vec() }
     }
 
     fn bound(&mut self) {

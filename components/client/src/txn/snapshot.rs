@@ -15,6 +15,7 @@ use esker_rpc::proto::kvrpcpb::{
 use tonic::async_trait;
 
 use super::gc::holds::Hold;
+use super::read_set::FirstExpiry;
 use super::resolve::{LockWaiter, Purpose, TxnStatus};
 use super::{TxnClient, failure};
 use crate::error::ClientError;
@@ -104,10 +105,15 @@ impl Snapshot {
     /// A key's value; `None` if there is none. A value may be empty.
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Bytes>, ClientError> {
         let key = owned(key);
-        self.client.kv.operation().named("snapshot.get", &key).run(self.read_key(key)).await
+        let operation = self.client.kv.operation().named("snapshot.get", &key);
+        operation.run(self.read_key(key, &mut FirstExpiry::default())).await
     }
 
-    async fn read_key(&self, key: Bytes) -> Result<Option<Bytes>, ClientError> {
+    pub(super) async fn read_key(
+        &self,
+        key: Bytes,
+        expiry: &mut FirstExpiry,
+    ) -> Result<Option<Bytes>, ClientError> {
         self.sync_with_oracle().await?;
         let mut read = Read::new(self, GetRequest::CALL);
         loop {
@@ -119,6 +125,7 @@ impl Snapshot {
             };
             let (_, response) = self.client.kv.call_region_at(At::Key, &key, request).await?;
             let Some(error) = response.error else {
+                expiry.note(&key, response.expires_at);
                 return Ok((!response.not_found).then_some(response.value));
             };
             read.note_lock(&key, *error)?;
@@ -132,10 +139,15 @@ impl Snapshot {
         keys: impl IntoIterator<Item = impl AsRef<[u8]>>,
     ) -> Result<Vec<Pair>, ClientError> {
         let keys = keys.into_iter().map(owned).collect();
-        self.client.kv.operation().named("snapshot.batch_get", &[]).run(self.read_keys(keys)).await
+        let operation = self.client.kv.operation().named("snapshot.batch_get", &[]);
+        operation.run(self.read_keys(keys, &mut FirstExpiry::default())).await
     }
 
-    async fn read_keys(&self, mut left: Vec<Bytes>) -> Result<Vec<Pair>, ClientError> {
+    pub(super) async fn read_keys(
+        &self,
+        mut left: Vec<Bytes>,
+        expiry: &mut FirstExpiry,
+    ) -> Result<Vec<Pair>, ClientError> {
         left.sort_unstable();
         left.dedup();
         let mut pairs = Vec::with_capacity(left.len());
@@ -161,6 +173,7 @@ impl Snapshot {
                 }
                 left.extend_from_slice(unread_keys(&keys, &response.pairs));
                 for pair in response.pairs {
+                    expiry.note(&pair.key, pair.expires_at);
                     match pair.error {
                         Some(error) => left.push(read.note_lock(&keys[0], *error)?),
                         None => pairs.push((pair.key, pair.value)),

@@ -123,6 +123,11 @@ impl Transaction {
         let mut reads = Some(self.reads()).filter(|reads| !reads.is_empty());
         if let Some(reads) = &mut reads {
             reads.at = self.view().await?.timestamp();
+            // A row that was read under a lock may have expired before the snapshot was fixed.
+            let first_expiry = self.shared.reads.lock().first_expiry.0.clone();
+            if let Some((_, key)) = first_expiry.filter(|(at, _)| *at <= reads.at) {
+                return Err(ClientError::Conflict { key, other: Timestamp::ZERO });
+            }
         }
         let work = Work {
             mutations,
@@ -198,11 +203,7 @@ impl Transaction {
 
     /// Whether the transaction cannot commit if another one changes the key after it is read.
     fn is_protected(&self, key: &Bytes) -> bool {
-        match self.buffer.get(key) {
-            // The renewal of a row must fail if the row has expired, which only a validation finds.
-            Some(entry) if entry.ttl_ms.is_some() => false,
-            entry => self.holds(key) || entry.is_some_and(Entry::is_exclusive),
-        }
+        self.holds(key) || self.buffer.get(key).is_some_and(Entry::is_exclusive)
     }
 }
 

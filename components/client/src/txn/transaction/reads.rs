@@ -15,6 +15,7 @@ use crate::range::{self, IntoKeyRange, owned};
 use crate::scan::{Progress, Scan};
 use crate::txn::buffer::{Overlay, Value};
 use crate::txn::pessimistic::{Locks, Newer};
+use crate::txn::read_set::FirstExpiry;
 use crate::txn::view::View;
 use crate::txn::{Isolation, Snapshot, integer};
 
@@ -99,7 +100,7 @@ impl Transaction {
         Ok(())
     }
 
-    fn reader(&self) -> TxnSnapshot<'_> {
+    pub(super) fn reader(&self) -> TxnSnapshot<'_> {
         TxnSnapshot { txn: self, isolation: self.options.isolation }
     }
 
@@ -135,9 +136,10 @@ impl TxnSnapshot<'_> {
             return Ok(value);
         }
         let keys = std::slice::from_ref(&key);
-        let read = async { txn.view_of(keys).await?.get(&key).await };
+        let mut expiry = FirstExpiry::default();
+        let read = async { txn.view_of(keys).await?.read_key(key.clone(), &mut expiry).await };
         let stored = txn.operation().named("txn.get", &key).run(read).await?;
-        self.record(keys);
+        self.record(keys, expiry);
         match own {
             Value::Operands(operands) => integer::apply(operands, &key, stored.as_ref()).map(Some),
             _ => Ok(stored),
@@ -167,9 +169,12 @@ impl TxnSnapshot<'_> {
         unknown.extend(operands.keys().cloned());
         consume_budget().await;
         if !unknown.is_empty() {
-            let read = async { txn.view_of(&unknown).await?.batch_get(unknown.clone()).await };
+            let mut expiry = FirstExpiry::default();
+            let read = async {
+                txn.view_of(&unknown).await?.read_keys(unknown.clone(), &mut expiry).await
+            };
             rows.extend(txn.operation().named("txn.batch_get", &unknown[0]).run(read).await?);
-            self.record(&unknown);
+            self.record(&unknown, expiry);
         }
         for (key, operands) in operands {
             let value = integer::apply(operands, &key, rows.get(&key))?;
@@ -199,9 +204,10 @@ impl TxnSnapshot<'_> {
         })
     }
 
-    fn record(self, keys: &[Bytes]) {
+    pub(super) fn record(self, keys: &[Bytes], expiry: FirstExpiry) {
         if self.isolation == Isolation::Serializable {
             let mut reads = self.txn.shared.reads.lock();
+            reads.first_expiry.merge(expiry);
             let unlocked = keys.iter().filter(|key| !self.txn.holds(key));
             unlocked.for_each(|key| reads.add_key(key.clone()));
         }

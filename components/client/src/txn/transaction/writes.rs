@@ -15,6 +15,7 @@ use crate::txn::buffer::{Placeholder, Value};
 use crate::txn::commit::{anchor, placeholder_key};
 use crate::txn::integer;
 use crate::txn::pessimistic::Since;
+use crate::txn::read_set::FirstExpiry;
 
 impl Transaction {
     /// Writes a value. A pessimistic transaction locks the key first, as [`lock`](Self::lock) does.
@@ -74,8 +75,8 @@ impl Transaction {
             return Err(ClientError::labelled(ErrorKind::InvalidInput, why));
         }
         self.require(Feature::RowExpiry).await?;
-        self.take(std::slice::from_ref(&key)).await?;
-        self.buffer.write(&key, Some(value)).ttl_ms = Some(crate::txn::millis(ttl).max(1));
+        self.write(key.clone(), Some(value)).await?;
+        self.buffer.entry(&key).ttl_ms = Some(crate::txn::millis(ttl).max(1));
         Ok(())
     }
 
@@ -256,10 +257,12 @@ impl Transaction {
             return Ok(value);
         }
         let since = self.unchanged_since().await?;
+        let mut expiry = FirstExpiry::default();
         let mut value = match &mut self.locks {
-            Some(locks) => Box::pin(locks.take_and_read(key.clone(), since)).await?,
-            None => self.shared.start.get(key).await?,
+            Some(locks) => Box::pin(locks.take_and_read(key.clone(), since, &mut expiry)).await?,
+            None => self.shared.start.read_key(key.clone(), &mut expiry).await?,
         };
+        self.reader().record(&[], expiry);
         if let Value::Operands(operands) = self.buffer.value(key) {
             if self.locks.is_none() {
                 self.shared.reads.lock().add_key(key.clone());

@@ -74,6 +74,7 @@ struct Got {
     value: Option<Bytes>,
     /// The conflicting commit, if the key was locked in spite of one.
     conflict: Option<Timestamp>,
+    expires_at: Option<Timestamp>,
 }
 
 /// The result of one attempt.
@@ -322,7 +323,7 @@ impl Locking {
         // Check even if the transaction holds the lock. Otherwise the statement would continue with
         // a stale value (tikv#10570).
         let newer = versions.next_commit()?.filter(|commit| commit.ts > self.read_ts);
-        let mut got = Got { value: None, conflict: newer.map(|newer| newer.ts) };
+        let mut got = Got { conflict: newer.map(|newer| newer.ts), ..Got::default() };
         let reads = self.returns_values || self.returns_existence || must_be_new || newer.is_some();
         let put = if reads { versions.next_put(self.read_ts)? } else { None };
         if let Some(newer) = newer {
@@ -344,6 +345,7 @@ impl Locking {
                 return Err(already_exists(key).into());
             }
             let is_returned = self.returns_values || newer.is_some();
+            got.expires_at = put.write.expires_at;
             got.value = Some(if is_returned { versions.value(put)? } else { Bytes::new() });
         }
         let mut lock = self.lock.clone();
@@ -367,8 +369,9 @@ impl Locking {
     }
 
     fn response(&self, all: Vec<Got>) -> PessimisticLockResponse {
-        let mut response = PessimisticLockResponse::default();
-        for Got { value, conflict } in all {
+        let expires_at = all.iter().filter_map(|got| got.expires_at).min().map_or(0, |at| at.0);
+        let mut response = PessimisticLockResponse { expires_at, ..Default::default() };
+        for Got { value, conflict, .. } in all {
             if self.forces {
                 let kind = match conflict {
                     Some(_) => PessimisticLockKeyResultType::LockResultLockedWithConflict,

@@ -74,6 +74,11 @@ impl Value {
 }
 
 impl SharedLock {
+    /// When the key's newest version expires. Operands keep that.
+    pub fn expires_at(&self) -> Option<Timestamp> {
+        self.base.expires_at
+    }
+
     /// The key's shared lock, or an empty one over its newest version. `entry` is about to join it.
     ///
     /// # Errors

@@ -42,12 +42,14 @@ fn find<T>(
     let lock =
         view.get_with(esker_engine::Cf::Lock, &key.stored, |lock| Lock::decode(&key.stored, lock))?;
     if let Some(mut lock) = lock.transpose()? {
+        let expires_at = lock.shared.as_ref().and_then(|shared| shared.expires_at());
         match reading.check_lock(&key.plain, &mut lock)? {
             LockCheck::Passed => {}
             LockCheck::Blocks(error) => return Err(StorageError::Key(error)),
             LockCheck::Committed if lock.kind == LockKind::Delete => return Ok(None),
             LockCheck::Committed => {
-                let visit = |value: &[u8]| Some(visit(value, Timestamp::ZERO, None));
+                let expires_at = expires_at.filter(|at| *at > reading.now);
+                let visit = |value: &[u8]| Some(visit(value, Timestamp::ZERO, expires_at));
                 return reader.with_value(
                     &key.stored,
                     lock.start_ts,
@@ -131,7 +133,8 @@ pub(crate) async fn get(
     storage.end_read(target.region, reading.ts).await?;
     let not_found = found.is_none();
     let (value, commit_ts) = found.unwrap_or_default();
-    Ok((GetResponse { value, not_found, commit_ts, ..Default::default() }, permit))
+    let expires_at = expiry.filter(|_| !not_found).map_or(0, |at| at.0);
+    Ok((GetResponse { value, not_found, commit_ts, expires_at, ..Default::default() }, permit))
 }
 
 /// The keys of a batch up to this size are encoded in advance. An encoded key takes four times the
@@ -179,10 +182,12 @@ impl Read for Gets {
                 return Ok(None);
             }
             *next += 1;
-            let added = find((view, reader), reading, &key, |value, commit_ts, _| {
+            let added = find((view, reader), reading, &key, |value, commit_ts, expires_at| {
                 bytes = value.len();
                 slice.add_pair(key.plain.len(), value.len())?;
-                found.push(&key.plain, value).commit_ts = reading.reported_commit_ts(commit_ts);
+                let pair = found.push(&key.plain, value);
+                pair.commit_ts = reading.reported_commit_ts(commit_ts);
+                pair.expires_at = expires_at.map_or(0, |at| at.0);
                 Ok::<(), StorageError>(())
             });
             match added {
