@@ -8,7 +8,8 @@
 //! A prewrite with operands waits as an *adder*. Adders do not exclude each other, so they queue only
 //! behind other kinds of waiters, and are all woken together.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
+use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::SeqCst};
 use std::time::Duration;
@@ -21,7 +22,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
-use super::key::Key;
+use super::key::{self, Key};
 use super::latches::hash;
 
 /// The maximum number of waiting requests on one store. Further ones get the error `locked` at
@@ -40,8 +41,9 @@ type Age = (Timestamp, u64);
 
 #[derive(Default)]
 pub(super) struct WaitQueues {
-    /// Keyed by stored key. No queue is empty.
-    queues: Mutex<HashMap<Bytes, Queue>>,
+    /// Keyed by stored key, which in a [side queue](Waiter::join_side) is followed by the holder. No
+    /// queue is empty.
+    queues: Mutex<BTreeMap<Bytes, Queue>>,
     /// The number of waiters in all queues.
     count: AtomicUsize,
     numbers: AtomicU64,
@@ -190,21 +192,23 @@ impl WaitQueues {
             if let Some(queue) = queues.get_mut(key) {
                 queue.set_holder(*holder);
             }
+            let above = queues.range_mut::<Bytes, _>((Bound::Excluded(key), Bound::Unbounded));
+            for (_, side) in above.take_while(|(side, _)| side.starts_with(key)) {
+                side.set_holder(None);
+            }
         }
     }
 
     /// Wakes the requests that wait for a transaction which is releasing a range lock. Those that wait
     /// for another of its locks join their queues again. The command must hold its region's latch.
     pub fn released(&self, holder: Timestamp) {
-        let mut queues = self.queues.lock();
-        let mut held: Vec<_> =
-            queues.iter_mut().filter(|(_, it)| it.holder == Some(holder)).collect();
-        held.sort_unstable_by_key(|(key, _)| *key);
-        held.into_iter().for_each(|(_, queue)| queue.set_holder(None));
+        for queue in self.queues.lock().values_mut().filter(|it| it.holder == Some(holder)) {
+            queue.set_holder(None);
+        }
     }
 
     /// Checks the invariants of `queues` and `count`, in debug builds.
-    fn check_invariants(&self, queues: &HashMap<Bytes, Queue>) {
+    fn check_invariants(&self, queues: &BTreeMap<Bytes, Queue>) {
         debug_assert!(queues.values().all(|queue| !queue.waiters.is_empty()), "a queue is empty");
         debug_assert_eq!(
             queues.values().map(|queue| queue.waiters.len()).sum::<usize>(),
@@ -244,9 +248,11 @@ impl WaitQueues {
     /// Aborts the wait that `entry` describes. Returns false if it has already ended.
     pub fn abort_wait(&self, entry: &WaitForEntry, deadlock: Deadlock) -> bool {
         let (queues, start_ts) = (self.queues.lock(), Timestamp(entry.txn));
-        let queue = queues.get(&esker_model::memcomparable::encode(&entry.key));
-        let queue = queue.filter(|queue| queue.holder == Some(Timestamp(entry.wait_for_txn)));
-        let waiter = queue.and_then(|queue| {
+        let stored = esker_model::memcomparable::encode(&entry.key);
+        let holder = Timestamp(entry.wait_for_txn);
+        let both = [queues.get(&stored), queues.get(&key::at(&stored, holder)[..])];
+        let mut held = both.into_iter().flatten().filter(|queue| queue.holder == Some(holder));
+        let waiter = held.find_map(|queue| {
             queue.waiters.range((start_ts, 0)..=(start_ts, u64::MAX)).next_back()
         });
         waiter.map(|(_, state)| state.wake(Signal::Deadlock(Box::new(deadlock)))).is_some()
@@ -301,7 +307,13 @@ impl Waiter {
         true
     }
 
-    fn leave(&self, queues: &mut HashMap<Bytes, Queue>, key: &Bytes) {
+    /// Like [`join`](Self::join), for a wait that involves a range. A key may then be held by several
+    /// transactions at once, so the waiters for each have a queue of their own.
+    pub fn join_side(&self, key: &Key, holder: Timestamp) -> bool {
+        self.join(&Key { plain: key.plain.clone(), stored: key.at(holder).into() }, Some(holder))
+    }
+
+    fn leave(&self, queues: &mut BTreeMap<Bytes, Queue>, key: &Bytes) {
         let queue = queues.get_mut(key).expect("a waiter's queue exists");
         let was_first = queue.waiters.keys().next() == Some(&self.age);
         let removed = queue.waiters.remove(&self.age);

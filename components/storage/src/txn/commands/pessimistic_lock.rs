@@ -266,7 +266,16 @@ impl Locking {
         assert_eq!(cx.keys.len(), self.must_be_new.len(), "one flag for each key");
         let mut own = Vec::with_capacity(cx.keys.len());
         for key in cx.keys {
-            match cx.reader.lock_for_writer(key, start_ts)? {
+            let lock = cx.reader.lock(key)?;
+            if lock.is_none()
+                && let Some(range) = cx.reader.foreign_range_lock(key, start_ts)?
+            {
+                if waiter.is_some_and(|waiter| waiter.join_side(key, range.start_ts)) {
+                    return Ok(Attempt::Waits);
+                }
+                return Err(locked(&key.plain, &range).into());
+            }
+            match lock {
                 Some(lock) if lock.start_ts != start_ts => {
                     return match waiter.is_some_and(|waiter| waiter.join(key, Some(lock.start_ts)))
                     {
@@ -278,7 +287,10 @@ impl Locking {
                     return Err(aborted(start_ts, key, "has a prewritten lock already").into());
                 }
                 None if waiter.is_some_and(|waiter| {
-                    waiter.is_behind_others(key) && waiter.join(key, None)
+                    // Under its own range lock, a transaction must not queue behind those who wait for it.
+                    waiter.is_behind_others(key)
+                        && matches!(cx.reader.range_lock(&key.stored), Ok(None))
+                        && waiter.join(key, None)
                 }) =>
                 {
                     return Ok(Attempt::Waits);

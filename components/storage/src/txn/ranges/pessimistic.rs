@@ -16,8 +16,8 @@ use esker_model::Timestamp;
 use esker_rpc::proto::kvrpcpb::KeyError;
 use tokio::time::Instant;
 
+use super::RangeWrites;
 use super::locks::Held;
-use super::{RangeWrites, first_key};
 use crate::target::Target;
 use crate::txn::key::Key;
 use crate::txn::key_error::{abort, locked, too_old};
@@ -74,7 +74,7 @@ fn decide(
     }
     ranges.clip(cx.region)?;
     let wait_for = |key: &Key, lock: &Lock| {
-        if waiter.is_some_and(|waiter| waiter.join(key, Some(lock.start_ts))) {
+        if waiter.is_some_and(|waiter| waiter.join_side(key, lock.start_ts)) {
             Attempt::Waits
         } else {
             Attempt::Blocked(Box::new(locked(&key.plain, lock)))
@@ -84,15 +84,6 @@ fn decide(
         let is_foreign = |lock: &Lock| lock.start_ts != start_ts;
         if let Some(other) = reader.range_locks(range, 1, is_foreign)?.first() {
             return Ok(wait_for(&other.key, &other.lock));
-        }
-        // Older transactions that waited for the same range go first.
-        if let Some((waiter, first)) = waiter.zip(first_key(range))
-            && waiter.is_behind_others(&first)
-            && reader.range_lock(&first.stored)?.is_none()
-            && reader.lock(&first)?.is_none()
-            && waiter.join(&first, None)
-        {
-            return Ok(Attempt::Waits);
         }
     }
     for (range, _) in &ranges.ranges {

@@ -110,16 +110,35 @@ fn a_range_is_locked_first_and_then_waits_for_the_writers_in_it() {
 }
 
 #[test]
-fn a_cycle_through_a_range_lock_is_a_deadlock() {
+fn a_cycle_through_a_range_lock_is_a_deadlock_also_if_both_wait_at_one_key() {
+    for wants_range in [false, true] {
+        let (c, s) = Stores::one();
+        c.start_background_tasks();
+        let (writer, t) = (c.pessimistic("b"), c.pessimistic("0"));
+        s.ok(writer.lock(&["b"]));
+        let for_writer = s.queue(wait_for_range(&t, "a..e"));
+        let wanted =
+            if wants_range { wait_for_range(&writer, "b..c") } else { writer.wait_for("c") };
+        let for_range = s.start(wanted);
+        c.until("one has failed", || for_writer.is_finished() || for_range.is_finished());
+        let failed = if for_writer.is_finished() { for_writer } else { for_range };
+        failed.fails("deadlock");
+    }
+}
+
+#[test]
+fn the_oldest_waiter_gets_a_range_next_and_its_holder_waits_for_none_of_them() {
     let (c, s) = Stores::one();
-    c.start_background_tasks();
-    let (writer, t) = (c.pessimistic("b"), c.pessimistic("0"));
-    s.ok(writer.lock(&["b"]));
-    let for_writer = s.queue(wait_for_range(&t, "a..e"));
-    let for_range = s.start(writer.wait_for("c"));
-    c.until("one has failed", || for_writer.is_finished() || for_range.is_finished());
-    let failed = if for_writer.is_finished() { for_writer } else { for_range };
-    failed.fails("deadlock");
+    let (old, young, t) = (c.pessimistic("0"), c.pessimistic("1"), c.pessimistic("2"));
+    s.ok(lock_range(&t, "a..e"));
+    let second = s.queue(wait_for_range(&young, "a..e"));
+    let first = s.queue(wait_for_range(&old, "a..e"));
+    s.ok(t.wait_for("a"));
+    assert_eq!(s.waits().len(), 2);
+    s.ok(t.resolve(0));
+    first.ok();
+    s.ok(old.resolve(0));
+    second.ok();
 }
 
 #[test]
