@@ -52,6 +52,13 @@ impl Quotas {
             journal_bytes: MIB,
         }
     }
+
+    /// The bytes that events may hold now. They borrow up to half of the responses' quota while it
+    /// is unused, because a stalled watch is ended once others lack memory for their events.
+    pub fn events_limit(&self) -> usize {
+        let (used, limit) = (self.responses.used(), self.responses.limit());
+        self.events.limit() + limit.saturating_sub(used).min(limit / 2)
+    }
 }
 
 /// The memory of one response while it is built and sent.
@@ -88,8 +95,12 @@ impl<'a> Budget<'a> {
                 limit / MIB
             )));
         }
-        if quota.used() + self.bytes - held > limit {
+        let lent = self.quotas.events.used().saturating_sub(self.quotas.events.limit());
+        if quota.used() + lent + self.bytes - held > limit {
             self.quotas.responses_wanted.notify_waiters();
+            if lent > 0 {
+                self.quotas.events_wanted.notify_waiters();
+            }
             return Err(Error::TooManyRequests);
         }
         match held {
@@ -121,5 +132,19 @@ mod tests {
             let others = [quotas.requests.limit(), quotas.cache_bytes, quotas.recent_bytes];
             assert!(shared.into_iter().chain(others).sum::<usize>() <= bytes);
         }
+    }
+
+    #[test]
+    fn events_borrow_only_what_responses_leave_unused() {
+        let quotas = Quotas::new(MIN_TOTAL_BYTES);
+        let (events, responses) = (quotas.events.limit(), quotas.responses.limit());
+        assert_eq!(quotas.events_limit(), events + responses / 2);
+
+        let borrowed = quotas.events.force_acquire(events + MIB);
+        assert_eq!(Budget::new(&quotas).charge(responses), Err(Error::TooManyRequests));
+        drop(borrowed);
+        let mut response = Budget::new(&quotas);
+        assert_eq!(response.charge(responses), Ok(()));
+        assert_eq!(quotas.events_limit(), events);
     }
 }

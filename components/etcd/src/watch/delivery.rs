@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use esker_common::quota::{Permit, Quota};
+use esker_common::quota::Permit;
 use prost::Message as _;
 
 use super::{Watch, Watches, response};
@@ -14,7 +14,7 @@ use crate::error::{Error, Result};
 use crate::eval::batch::Command;
 use crate::log::{self, Change, Entries};
 use crate::proto::etcdserverpb::WatchResponse;
-use crate::quotas::SMALL_MESSAGE_BYTES;
+use crate::quotas::{Quotas, SMALL_MESSAGE_BYTES};
 use crate::restores::Restores;
 
 /// A delivery accepts no further revision once it has this size, or has examined this many changes.
@@ -124,9 +124,9 @@ enum Attempt {
 
 /// Reserves the memory of a delivery. A revision may exceed the whole quota, and other streams may
 /// never leave the quota empty. So any size is admitted while they hold less than half.
-fn acquire(quota: &Arc<Quota>, bytes: usize) -> Option<Permit> {
-    let permit = quota.force_acquire(bytes);
-    let (used, limit) = (quota.used(), quota.limit());
+fn acquire(quotas: &Quotas, bytes: usize) -> Option<Permit> {
+    let permit = quotas.events.force_acquire(bytes);
+    let (used, limit) = (quotas.events.used(), quotas.events_limit());
     (bytes <= SMALL_MESSAGE_BYTES || used <= limit || used - bytes < limit / 2).then_some(permit)
 }
 
@@ -182,7 +182,7 @@ impl Watches {
         let max_bytes = if quota.used() < quota.limit() / 4 { DELIVERY_BYTES } else { 0 };
         let select = |last: i64| Selection { max_bytes, bytes: 0, passed: 0, revision: 0, last };
         let is_wanted = |key: &Bytes| index.containing(key).next().is_some();
-        let acquire = |bytes: usize| acquire(quota, bytes);
+        let acquire = |bytes: usize| acquire(&sequencer.quotas, bytes);
         {
             let state = sequencer.state.lock();
             // A compaction does not overtake live watches while their changes are in memory.
