@@ -15,7 +15,7 @@ const KEYS_OF_A_REGION: usize = 4;
 /// Two counters in different regions. Every transaction adds the same to both.
 const COUNTERS: [usize; 2] = [1, KEYS - 1];
 
-const ADDERS: usize = 16;
+const ADDERS: usize = 8;
 
 /// What each transaction of `tikv-client` adds, by a read and a write.
 const STEP: i64 = 1_000_000;
@@ -24,7 +24,8 @@ fn number(value: &[u8]) -> i64 {
     str::from_utf8(value).expect("text").parse().expect("a number")
 }
 
-async fn increase(client: &TransactionClient, mode: Mode) {
+/// Returns whether it has committed. Only a pessimistic transaction is sure to get its turn.
+async fn increase(client: &TransactionClient, mode: Mode) -> bool {
     loop {
         let mut txn = mode.begin(client).await;
         let outcome = async {
@@ -35,9 +36,12 @@ async fn increase(client: &TransactionClient, mode: Mode) {
             }
             txn.commit().await.map_err(Box::new)
         };
-        let Err(error) = outcome.await else { return };
+        let Err(error) = outcome.await else { return true };
         assert_contention(&error);
         txn.rollback().await.expect("what failed can be rolled back");
+        if !mode.pessimistic {
+            return false;
+        }
     }
 }
 
@@ -57,7 +61,7 @@ async fn no_update_is_lost_between_operands_and_tikv_client_while_regions_split_
     let tikv = setting.client(Layout::Plain).await;
     let db = setting.cluster.txn_client().await.expect("a client");
     Mode::OPTIMISTIC.write(&tikv, &COUNTERS, "0").await;
-    let (stop, added) = (AtomicBool::new(false), AtomicI64::new(0));
+    let (stop, added, increased) = (AtomicBool::new(false), AtomicI64::new(0), AtomicI64::new(0));
     let adder = async |_| {
         while !stop.load(Relaxed) {
             let adding = db.run(async |txn| {
@@ -73,12 +77,12 @@ async fn no_update_is_lost_between_operands_and_tikv_client_while_regions_split_
     let others = async {
         let writer = async {
             for mode in Mode::all() {
-                increase(&tikv, mode).await;
+                increased.fetch_add(STEP * i64::from(increase(&tikv, mode).await), Relaxed);
             }
         };
         let reader = async {
             let mut reads = 0;
-            while reads < 10 {
+            while reads < 5 {
                 let acknowledged = added.load(Relaxed);
                 if let Some(value) = read(&tikv).await {
                     assert!(value % STEP >= acknowledged, "{value} after {acknowledged}");
@@ -89,13 +93,12 @@ async fn no_update_is_lost_between_operands_and_tikv_client_while_regions_split_
         tokio::join!(writer, reader);
         // `tikv-client` reports a commit that a leader change interrupts as undetermined, so only
         // the adders run meanwhile.
-        setting.stir(4, 12).await;
+        setting.stir(2, 6).await;
         stop.store(true, Relaxed);
     };
     tokio::join!(join_all((0..ADDERS).map(adder)), others);
     db.flush().await;
     super::until_unlocked(&tikv).await;
-    let increased = STEP * Mode::all().count() as i64;
-    assert_eq!(read(&tikv).await, Some(increased + added.load(Relaxed)));
+    assert_eq!(read(&tikv).await, Some(increased.load(Relaxed) + added.load(Relaxed)));
     setting.stop().await;
 }

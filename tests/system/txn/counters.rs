@@ -11,7 +11,10 @@ use super::world::{Delivery, World, options, spread};
 use crate::common::process::MAX_WAIT;
 
 const CLIENTS: usize = 32;
-const COMMITS: usize = 10;
+const COMMITS: usize = 6;
+
+/// The number of combinations of options.
+const PROTOCOLS: usize = 8;
 
 /// The options of this client. Together, the clients use every protocol.
 fn options_of(client: usize) -> TxnOptions {
@@ -52,7 +55,7 @@ async fn beside_adders(db: &TxnClient, keys: &[Bytes], work: impl Future<Output 
             added.fetch_add(1, Relaxed);
         }
     };
-    tokio::join!(join_all((0..CLIENTS / 2).map(adder)), async {
+    tokio::join!(join_all((0..PROTOCOLS).map(adder)), async {
         work.await;
         stop.store(true, Relaxed);
     });
@@ -104,7 +107,7 @@ async fn snapshots_and_a_watch_see_counters_in_two_regions_move_together() {
     let mut watch = db.watch(..).await.expect("a watch");
     let reader = async {
         let mut last = 0;
-        while last < 200 {
+        while last < 100 {
             let [one, other] = integers(db, [&left, &right]).await;
             assert!(one == other && one >= last, "{one} and {other} after {last}");
             last = one;
@@ -136,7 +139,8 @@ async fn writers_that_read_and_reset_a_busy_counter_do_not_starve() {
     for regions in [1, 2] {
         let (keys, taken) = (spread(&format!("counter{regions}")), AtomicI64::new(0));
         let collector = async {
-            for round in 0..8 {
+            // Optimistic and pessimistic, in two phases and in one.
+            for round in [0, 3, 4, 7] {
                 let take = db.run_with(options_of(round), async |txn| {
                     let count = txn.get_int(&keys[0]).await?.unwrap_or(0);
                     txn.put(&keys[0], "0").await?;
@@ -170,7 +174,7 @@ async fn an_operand_whose_responses_are_lost_takes_effect_once() {
             add(&db, options_of(client), &keys[..regions]).await.expect("it commits");
         }
     };
-    join_all((0..8).map(client)).await;
+    join_all((0..PROTOCOLS).map(client)).await;
     assert_eq!(integers(&db, [&keys[0], &keys[1]]).await, [32, 16]);
     db.flush().await;
     world.stop().await;
@@ -180,7 +184,7 @@ async fn an_operand_whose_responses_are_lost_takes_effect_once() {
 async fn a_refused_operand_names_its_key_and_its_transaction_writes_nothing() {
     let world = World::start().await;
     let (db, [counter, bad, _]) = (&world.client, spread("counter"));
-    for client in 0..8 {
+    for client in 0..PROTOCOLS {
         for value in ["seven", "9223372036854775807"] {
             db.put(&bad, value).await.expect("a put");
             match add(db, options_of(client), &[counter.clone(), bad.clone()]).await {

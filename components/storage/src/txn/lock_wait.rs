@@ -229,7 +229,9 @@ impl WaitQueues {
                 key_hash: hash(&queue.plain),
                 key: queue.plain.clone(),
                 wait_time: state.since.elapsed().as_millis() as u64,
-                since_us: state.since_ms * 1_000,
+                // The last wait of a cycle is refused, and that must be an adder's. Adders that hold
+                // one counter and wait for another would otherwise defeat a locker of both every time.
+                since_us: if state.is_adder { u64::MAX } else { state.since_ms * 1_000 },
                 tenant: state.tenant,
                 ..WaitForEntry::default()
             }));

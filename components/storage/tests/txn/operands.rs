@@ -293,6 +293,20 @@ fn a_waiting_pessimistic_lock_goes_before_younger_adders() {
 }
 
 #[test]
+fn an_adder_and_not_a_locker_is_the_victim_of_their_deadlock() {
+    let (c, s) = Stores::one();
+    c.start_background_tasks();
+    let (locker, adder) = (c.pessimistic("a"), undecided(&c, add("z", 1)));
+    s.ok(locker.lock(&["a"]));
+    let adding = s.start(adder.prewrite(&[add("a", 1)]));
+    c.until("the adder waits", || adding.is_finished() || !s.waits().is_empty());
+    let locking = s.queue(locker.wait_for("z"));
+    adding.fails("locked");
+    s.ok(adder.resolve(0));
+    locking.ok();
+}
+
+#[test]
 fn a_counter_keeps_its_expiry_and_starts_again_once_it_has_expired() {
     let (c, s) = Stores::one();
     apply(&c, Mutation { ttl_ms: 1_000, ..put("k", "5") });

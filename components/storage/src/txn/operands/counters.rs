@@ -19,8 +19,13 @@ use crate::txn::latches::hash;
 /// The number of hash slots. A counter replaces the one that had its slot.
 const SLOTS: usize = 1 << 12;
 
-/// How long a claim lasts: enough for a client to get a new timestamp, and to try again.
-const CLAIM_DURATION: Duration = Duration::from_millis(50);
+/// How long a claim lasts. A client must get a new timestamp and try again in that time. So it
+/// doubles whenever a writer comes back after its claim has lapsed.
+const MIN_CLAIM: Duration = Duration::from_millis(50);
+const MAX_CLAIM: Duration = Duration::from_millis(400);
+
+/// A writer that comes this long after a claim has lapsed is taken for another one.
+const CLAIM_MEMORY: Duration = Duration::from_secs(1);
 
 /// It is empty until the store sees its first operand, and costs other commands nothing until then.
 #[derive(Default)]
@@ -28,8 +33,27 @@ pub(in crate::txn) struct Counters(OnceLock<Box<[Mutex<Option<Counter>>]>>);
 
 struct Counter {
     hash: u64,
-    /// The start timestamp of the latest writer that has failed, and the end of its claim.
-    claim: Option<(Timestamp, Instant)>,
+    claim: Option<Claim>,
+}
+
+#[derive(Clone, Copy)]
+struct Claim {
+    /// The start timestamp of the latest writer that has failed.
+    writer: Timestamp,
+    duration: Duration,
+    until: Instant,
+}
+
+impl Counter {
+    fn claim(&mut self, writer: Timestamp) {
+        let now = Instant::now();
+        let duration = match self.claim {
+            Some(last) if now < last.until => last.duration,
+            Some(last) if now < last.until + CLAIM_MEMORY => (2 * last.duration).min(MAX_CLAIM),
+            _ => MIN_CLAIM,
+        };
+        self.claim = Some(Claim { writer, duration, until: now + duration });
+    }
 }
 
 impl Counters {
@@ -56,7 +80,7 @@ impl Counters {
     /// Claims the counters among these keys for a writer that has failed.
     pub fn claim(&self, keys: &[Key], start_ts: Timestamp) {
         for key in keys {
-            self.with(key, |it| it.claim = Some((start_ts, Instant::now() + CLAIM_DURATION)));
+            self.with(key, |counter| counter.claim(start_ts));
         }
     }
 
@@ -71,6 +95,34 @@ impl Counters {
     /// ignore a claim, so a stream of claims cannot starve them.
     pub fn is_claimed_before(&self, key: &Key, start_ts: Timestamp) -> bool {
         let claim = self.with(key, |counter| counter.claim).flatten();
-        claim.is_some_and(|(writer, until)| writer < start_ts && Instant::now() < until)
+        claim.is_some_and(|claim| claim.writer < start_ts && Instant::now() < claim.until)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use esker_model::memcomparable;
+    use tokio::time::advance;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_claim_holds_younger_adders_back_and_lasts_longer_for_a_slow_writer() {
+        let key = Key::of_stored(&memcomparable::encode(b"k")).unwrap();
+        let (counters, keys) = (Counters::default(), std::slice::from_ref(&key));
+        let holds_back = |adder| counters.is_claimed_before(&key, Timestamp(adder));
+        counters.claim(keys, Timestamp(5));
+        assert!(!holds_back(6), "the key is not a counter");
+        counters.insert(&key);
+        for duration in [MIN_CLAIM, 2 * MIN_CLAIM, 4 * MIN_CLAIM, MAX_CLAIM, MAX_CLAIM] {
+            counters.claim(keys, Timestamp(5));
+            advance(duration - MIN_CLAIM / 2).await;
+            assert_eq!([4, 6].map(holds_back), [false, true]);
+            advance(MIN_CLAIM / 2).await;
+            assert!(!holds_back(6));
+        }
+        counters.claim(keys, Timestamp(5));
+        counters.release(keys);
+        assert!(!holds_back(6));
     }
 }

@@ -30,8 +30,12 @@ use crate::txn::record::Lock;
 use crate::txn::scheduler::CommandContext;
 use crate::{Storage, StorageError};
 
-/// The longest wait of one request. Afterwards the client checks whether the holder is alive.
+/// The longest wait of one request for a lock. Afterwards the client checks whether the holder is
+/// alive.
 const MAX_WAIT: Duration = Duration::from_millis(250);
+
+/// The longest that one request yields to other writers. A shared lock must drain in this time.
+const MAX_YIELD: Duration = Duration::from_secs(1);
 
 /// How often a waiting request looks again. It joins its queue without the latch, so it may miss a
 /// release, and nothing announces the end of a claim.
@@ -87,28 +91,29 @@ pub(super) async fn prewrite_in_turn(
     let holds_no_lock = request.try_one_pc && request.for_update_ts == 0;
     let now_ms = storage.store().clock().wall_ms();
     let waiter = shared.waits.adder(start_ts, holds_no_lock, now_ms, caller.tenant);
-    let mut until = Instant::now() + MAX_WAIT;
+    let (began, mut is_refused) = (Instant::now(), false);
     let response = loop {
-        let may_wait = Instant::now() < until;
+        let may_wait = |limit: Duration| !is_refused && began.elapsed() < limit;
         let is_wanted = |key: &&Key| {
             shared.counters.is_claimed_before(key, start_ts) || waiter.is_behind_others(key)
         };
         let (key, holder) = match counters.iter().find(is_wanted) {
-            Some(key) if may_wait => (key, None),
+            Some(key) if may_wait(MAX_YIELD) => (key, None),
             _ => {
                 let outcome = attempt(storage, request.clone(), caller).await;
                 match locked_counter(&outcome, &counters) {
-                    Some((key, holder)) if may_wait && holder != start_ts => (key, Some(holder)),
+                    Some((key, holder)) if may_wait(MAX_WAIT) && holder != start_ts => {
+                        (key, Some(holder))
+                    }
                     _ => break outcome?,
                 }
             }
         };
-        let recheck_at = until.min(Instant::now() + RECHECK_INTERVAL);
-        if !waiter.join(key, holder)
-            || matches!(waiter.wait(recheck_at, || false).await, Woken::Deadlock(_))
-        {
-            until = Instant::now();
-        }
+        let (recheck_at, has_moved) =
+            (Instant::now() + RECHECK_INTERVAL, || storage.has_moved(target));
+        is_refused = !waiter.join(key, holder)
+            || matches!(waiter.wait(recheck_at, has_moved).await, Woken::Deadlock(_))
+            || has_moved();
     };
     drop(waiter);
     storage.commit_wait(target.region, Timestamp(response.lowest_commit_ts)).await?;
