@@ -91,18 +91,19 @@ pub(super) async fn prewrite_in_turn(
     let holds_no_lock = request.try_one_pc && request.for_update_ts == 0;
     let now_ms = storage.store().clock().wall_ms();
     let waiter = shared.waits.adder(start_ts, holds_no_lock, now_ms, caller.tenant);
-    let (began, mut is_refused) = (Instant::now(), false);
+    let (began, mut locked_since, mut is_refused) = (Instant::now(), None, false);
     let response = loop {
-        let may_wait = |limit: Duration| !is_refused && began.elapsed() < limit;
+        let may_wait = |since: Instant, limit| !is_refused && since.elapsed() < limit;
         let is_wanted = |key: &&Key| {
             shared.counters.is_claimed_before(key, start_ts) || waiter.is_behind_others(key)
         };
         let (key, holder) = match counters.iter().find(is_wanted) {
-            Some(key) if may_wait(MAX_YIELD) => (key, None),
+            Some(key) if may_wait(began, MAX_YIELD) => (key, None),
             _ => {
                 let outcome = attempt(storage, request.clone(), caller).await;
+                let since = *locked_since.get_or_insert_with(Instant::now);
                 match locked_counter(&outcome, &counters) {
-                    Some((key, holder)) if may_wait(MAX_WAIT) && holder != start_ts => {
+                    Some((key, holder)) if may_wait(since, MAX_WAIT) && holder != start_ts => {
                         (key, Some(holder))
                     }
                     _ => break outcome?,
