@@ -65,7 +65,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use esker_model::{Feature, Timestamp};
 use esker_rpc::proto::kvrpcpb::write_conflict::Reason;
-use esker_rpc::proto::kvrpcpb::{KeyError, LockInfo, Requester};
+use esker_rpc::proto::kvrpcpb::{KeyError, LockInfo, PrewriteRequest, Requester};
 use tokio::time::Instant;
 
 use crate::error::{ClientError, ErrorKind};
@@ -240,7 +240,13 @@ impl TxnClient {
         if kv.placement().features().allows(feature) {
             return Ok(());
         }
-        let refresh = kv.call_placement(kv.placement().refresh_features(Duration::ZERO));
+        let refresh = async {
+            // A new cluster gets its version with its first region, and is unavailable until then.
+            match kv.locate::<PrewriteRequest>(&Bytes::new()).await {
+                Err(error) if error.kind() == ErrorKind::Unavailable => Err(error),
+                _ => kv.call_placement(kv.placement().refresh_features(Duration::ZERO)).await,
+            }
+        };
         Box::pin(kv.operation().run(refresh)).await?;
         let allowed = kv.placement().features().require(feature);
         allowed.map_err(|refusal| {
