@@ -129,7 +129,7 @@ async fn connect(members: &[String]) -> Outcome<KvClient> {
 
 /// Reads from every region, so that no measured request has to look for its leader.
 async fn fill_region_cache(client: &KvClient) -> Outcome<()> {
-    let regions = client.placement().scan_regions(&KeyRange::all(), 0).await?;
+    let regions = client.placement().calls().scan_regions(&KeyRange::all(), 0).await?;
     let starts = regions.iter().map(|info| info.region.range.start().clone());
     let reads = starts.filter(|key| key.starts_with(b"user")).map(|key| client.get(key));
     let reads = stream::iter(reads).buffer_unordered(MAX_CONCURRENT_LOOKUPS);

@@ -34,7 +34,7 @@ pub async fn split(placement: &PlacementClient, data: Data) -> Outcome<()> {
     };
     let admin = AdminClient::new(placement.clone());
     for part in keys.chunks(MAX_SPLIT_KEYS) {
-        let found = placement.region_by_key(part[0].clone()).await?;
+        let found = placement.calls().region_by_key(part[0].clone()).await?;
         let region = found.ok_or("no region has the key of a split")?.region.id;
         admin.split_region(region, &SplitAt::Keys(part.to_vec())).await?;
     }
@@ -49,7 +49,8 @@ pub async fn settle(placement: &PlacementClient, count: usize) -> Outcome<()> {
     };
     let began = Instant::now();
     while began.elapsed() < TIMEOUT {
-        let mut regions = placement.scan_regions(&KeyRange::all(), 0).await.unwrap_or_default();
+        let mut regions =
+            placement.calls().scan_regions(&KeyRange::all(), 0).await.unwrap_or_default();
         // The last region of a cluster lies above all keys.
         regions.pop();
         if regions.len() >= count && regions.iter().all(is_complete) {

@@ -87,15 +87,19 @@ impl ClusterVersionArguments {
         let admin = self.cluster.admin().await?;
         let placement = admin.placement();
         match self.command {
-            Some(ClusterVersionCommand::Hold) => placement.hold_cluster_version(true).await?,
-            Some(ClusterVersionCommand::Release) => placement.hold_cluster_version(false).await?,
+            Some(ClusterVersionCommand::Hold) => {
+                placement.calls().hold_cluster_version(true).await?
+            }
+            Some(ClusterVersionCommand::Release) => {
+                placement.calls().hold_cluster_version(false).await?
+            }
             Some(ClusterVersionCommand::Show) | None => {}
         }
-        let view = VersionView::from(placement.cluster_version().await?);
+        let view = VersionView::from(placement.calls().cluster_version().await?);
         if let (Some(ClusterVersionCommand::Hold), Some(next)) = (&self.command, &view.advancing_to)
         {
             // The hold came too late, and is released: it would only block the next upgrade.
-            placement.hold_cluster_version(false).await?;
+            placement.calls().hold_cluster_version(false).await?;
             return Err(CliError::HoldTooLate(next.clone()));
         }
         if self.cluster.json { print_json(&view) } else { print(&view.text()) }

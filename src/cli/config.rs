@@ -130,7 +130,7 @@ impl ConfigArguments {
         };
         let admin = self.cluster.admin().await?;
         let is_set = change.is_some();
-        let response = admin.placement().configure_scheduling(change).await?;
+        let response = admin.placement().calls().configure_scheduling(change).await?;
         if !response.refusal.is_empty() {
             return Err(CliError::Server(response.refusal.into()));
         }
@@ -151,7 +151,7 @@ impl ConfigArguments {
 /// Warns if the cluster has too few stores for the rule `default`. The setting still takes effect,
 /// because the stores may be added later.
 async fn note_missing_stores(admin: &AdminClient) {
-    let Ok(known) = admin.placement().rules(false).await else { return };
+    let Ok(known) = admin.placement().calls().rules(false).await else { return };
     let is_default =
         |state: &&wire::RuleState| state.rule.as_ref().is_some_and(|rule| rule.name == "default");
     for missing in known.rules.iter().filter(is_default).flat_map(|state| &state.missing) {

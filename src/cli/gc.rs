@@ -184,12 +184,12 @@ impl GcArguments {
                 Timestamp::new(since.as_millis() as u64, 0)
             });
             let placement = client.kv().placement();
-            let status = placement.gc_status().await?;
-            let state = StateView::new(placement.gc_state().await?, status);
+            let status = placement.calls().gc_status().await?;
+            let state = StateView::new(placement.calls().gc_state().await?, status);
             return if self.cluster.json { print_json(&state) } else { print(&state.text(now)) };
         }
         let now = now?;
-        let asked = self.target(&client.kv().placement().gc_status().await?, now)?;
+        let asked = self.target(&client.kv().placement().calls().gc_status().await?, now)?;
         let Collected { previous, safe_point, held_by, locks } = client.gc(asked).await?;
         let locks = ResolvedView::from(locks);
         if self.cluster.json {

@@ -100,13 +100,13 @@ impl OperatorArguments {
         let admin = self.cluster.admin().await?;
         let operator = match self.command {
             OperatorCommand::List => {
-                let running = admin.placement().operators(None, 0).await?.operators;
+                let running = admin.placement().calls().operators(None, 0).await?.operators;
                 let running: Vec<_> = running.into_iter().map(OperatorView::from).collect();
                 return if json { print_json(&running) } else { print(&operator_table(&running)) };
             }
             OperatorCommand::Show { region } => last_of(&admin, region).await?,
             OperatorCommand::Cancel { region } => {
-                let response = admin.placement().cancel_operator(region).await?;
+                let response = admin.placement().calls().cancel_operator(region).await?;
                 match response.operator {
                     Some(operator) => operator.into(),
                     None => return Err(CliError::Server(response.refusal.into())),
@@ -119,7 +119,7 @@ impl OperatorArguments {
 
 /// A region's running operator, or else its last one.
 async fn last_of(admin: &AdminClient, region: RegionId) -> Result<OperatorView, CliError> {
-    let mut found = admin.placement().operators(Some(region), 0).await?.operators;
+    let mut found = admin.placement().calls().operators(Some(region), 0).await?.operators;
     match found.pop() {
         Some(operator) => Ok(operator.into()),
         None => {

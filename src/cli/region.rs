@@ -227,7 +227,7 @@ async fn print_regions(
 ) -> Result<(), CliError> {
     let mut regions: Vec<RegionView> = regions.into_iter().map(Into::into).collect();
     // A certificate may have the right to list regions, but not to read the rules.
-    if let Ok(known) = admin.placement().rules(false).await {
+    if let Ok(known) = admin.placement().calls().rules(false).await {
         regions.iter_mut().for_each(|region| region.note_chosen(&known.chosen));
     }
     if json { print_json(&regions) } else { print(&region_table(&regions)) }
@@ -286,6 +286,6 @@ pub(super) async fn check_key_kind<T, F: Future<Output = Result<T, ClientError>>
 
 /// The region that covers a key.
 async fn region_of(admin: &AdminClient, key: Text) -> Result<RegionInfo, CliError> {
-    let found = admin.placement().region_by_key(key.0.clone()).await?;
+    let found = admin.placement().calls().region_by_key(key.0.clone()).await?;
     found.ok_or(CliError::NoRegionFor(key))
 }

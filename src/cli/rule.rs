@@ -160,11 +160,11 @@ impl RuleArguments {
             RuleCommand::Set(arguments) => arguments.execute(&admin).await?,
             RuleCommand::Remove { name } => admin.remove_rule(&name).await?,
         }
-        let mut rules = RulesView::try_from(admin.placement().rules(true).await?)
+        let mut rules = RulesView::try_from(admin.placement().calls().rules(true).await?)
             .map_err(|malformed| CliError::Server(malformed.into()))?;
         if is_check {
-            let silent = disconnected(&admin.placement().store_states().await?);
-            let knows_all = admin.placement().check_region_map().await?.holes.is_empty();
+            let silent = disconnected(&admin.placement().calls().store_states().await?);
+            let knows_all = admin.placement().calls().check_region_map().await?.holes.is_empty();
             let regions = admin.regions().await?.into_iter().map(|found| found.region);
             rules.check(silent, &regions.collect::<Vec<_>>(), knows_all);
         }

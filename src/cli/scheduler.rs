@@ -82,7 +82,8 @@ impl SchedulerArguments {
             }
             SchedulerCommand::Resume { name } => Some(Change::Resume(name)),
         };
-        let response = self.cluster.admin().await?.placement().configure_scheduling(change).await?;
+        let response =
+            self.cluster.admin().await?.placement().calls().configure_scheduling(change).await?;
         if !response.refusal.is_empty() {
             return Err(CliError::Server(response.refusal.into()));
         }

@@ -294,7 +294,7 @@ async fn change_policy(
     change: ChangeStore,
 ) -> Result<StoreId, CliError> {
     let change = Change::Store(ChangeStore { store_id: id.0, ..change });
-    let response = admin.placement().configure_scheduling(Some(change)).await?;
+    let response = admin.placement().calls().configure_scheduling(Some(change)).await?;
     if response.refusal.is_empty() {
         Ok(id)
     } else {
@@ -303,7 +303,7 @@ async fn change_policy(
 }
 
 async fn list(admin: &AdminClient, all: bool, json: bool) -> Result<(), CliError> {
-    let states = admin.placement().store_states().await?;
+    let states = admin.placement().calls().store_states().await?;
     let stores = states.into_iter().map(StoreView::new);
     let stores: Vec<_> = stores.filter(|store| all || !store.is_tombstone()).collect();
     if json { print_json(&stores) } else { print(&store_table(&stores)) }

@@ -66,7 +66,7 @@ impl Secure {
 
     /// The context of a request for the region of a transactional key.
     async fn context(&self, key: &[u8]) -> Option<Context> {
-        let found = self.admin.placement().region_by_key(memcomparable::encode(key)).await;
+        let found = self.admin.placement().calls().region_by_key(memcomparable::encode(key)).await;
         let region = found.expect("a lookup").expect("a region").region;
         let (region_id, region_epoch) = (region.id.0, Some(region.epoch.into()));
         Some(Context { region_id, region_epoch, ..Context::default() })

@@ -112,7 +112,7 @@ impl Site {
     }
 
     async fn barriers(&self) -> Vec<String> {
-        let state = self.kv.placement().gc_state().await.expect("placement responds");
+        let state = self.kv.placement().calls().gc_state().await.expect("placement responds");
         state.gc_barriers.into_iter().map(|barrier| barrier.barrier_id).collect()
     }
 

@@ -422,7 +422,7 @@ struct Raw {
 impl Raw {
     /// Connects to the leader of the region that holds `a`.
     async fn connect(operator: &Operator) -> Self {
-        let found = operator.placement().region_by_key(Bytes::from("a")).await;
+        let found = operator.placement().calls().region_by_key(Bytes::from("a")).await;
         let region = found.expect("placement responds").expect("the cluster is bootstrapped");
         let leader = region.leader.expect("a whole region has a leader");
         let address = operator.address(leader.store.0).await.expect("placement responds");
@@ -707,10 +707,10 @@ async fn a_store_of_another_cluster_at_a_known_address_is_named_in_one_line() {
     let (cluster, operator) = one_store().await;
     let (other, _) = one_store().await;
     let placement = operator.placement();
-    let mut store = placement.get_stores(true).await.expect("placement responds").remove(0);
+    let mut store = placement.calls().get_stores(true).await.expect("placement responds").remove(0);
     // As if the machine had been given to another cluster.
     store.address = other.placement_address().to_owned();
-    placement.put_store(store).await.expect("stores may move");
+    placement.calls().put_store(store).await.expect("stores may move");
 
     let error = operator.kv().get("a").await.expect_err("it is another cluster's store");
     let (line, here) = (error.to_string(), placement.cluster_id());

@@ -287,12 +287,12 @@ async fn metadata_moves_to_a_smaller_cluster_as_far_as_that_can_take_it() {
         assert!(skipped[0].starts_with("rule large: "), "{skipped:?}");
         assert_eq!(skipped[1..], ["setting max-replicas: it was 2, and stays 3"]);
     }
-    let shop = to.placement().load_keyspace("shop").await.unwrap().unwrap();
+    let shop = to.placement().calls().load_keyspace("shop").await.unwrap().unwrap();
     assert_eq!((shop.id, shop.config["owner"].as_str()), (Some(2), "sales"));
-    let rules = to.placement().rules(false).await.unwrap().rules;
+    let rules = to.placement().calls().rules(false).await.unwrap().rules;
     let names: Vec<_> = rules.into_iter().filter_map(|it| Some(it.rule?.name)).collect();
     assert_eq!(names, ["small", "default"]);
-    let settings = to.placement().configure_scheduling(None).await.unwrap().settings;
+    let settings = to.placement().calls().configure_scheduling(None).await.unwrap().settings;
     let value = |name| settings.iter().find(|it| it.name == name).map(|it| it.value);
     assert_eq!((value("gc-life-time"), value("merge-below-mib")), (Some(5_400_000), Some(7)));
 

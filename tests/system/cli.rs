@@ -64,7 +64,7 @@ impl Shell {
     /// The region of a key, and the store that leads it.
     async fn region(&self, key: &str) -> (u64, u64, Vec<u64>) {
         let key = Bytes::copy_from_slice(key.as_bytes());
-        let found = self.operator.placement().region_by_key(key).await;
+        let found = self.operator.placement().calls().region_by_key(key).await;
         let found = found.expect("placement responds").expect("the cluster is bootstrapped");
         let leader = found.leader.expect("a whole region has a leader");
         let stores = found.region.peers.iter().map(|peer| peer.store.0).collect();

@@ -65,7 +65,7 @@ async fn all_there(operator: &Operator, keys: &[String]) {
 
 /// The stores that placement knows and that were not removed.
 async fn stores(operator: &Operator) -> Vec<(u64, String)> {
-    let stores = operator.placement().get_stores(true).await.expect("placement responds");
+    let stores = operator.placement().calls().get_stores(true).await.expect("placement responds");
     stores.into_iter().map(|store| (store.id, store.address)).collect()
 }
 
@@ -152,7 +152,7 @@ async fn a_copy_of_yesterday_is_refused_and_a_lost_store_is_replaced() {
     process.line_after("ready: node at ").await;
     let new = operator.store_at(&nodes[lost].address).await;
     assert_ne!(new, old, "the new store took the id of the old one");
-    let all = operator.placement().get_stores(false).await.expect("placement responds");
+    let all = operator.placement().calls().get_stores(false).await.expect("placement responds");
     let state = all.iter().find(|store| store.id == old).map(|store| store.state());
     assert_eq!(state, Some(StoreState::Tombstone));
     process.terminate().await;
@@ -169,7 +169,8 @@ async fn a_store_that_a_region_needs_is_not_replaced_and_returns_with_its_disk()
     nodes[1].kill().await;
     nodes[2].kill().await;
     eventually("placement misses both stores", MAX_WAIT, async || {
-        let states = operator.placement().store_states().await.map_err(|it| it.to_string())?;
+        let states =
+            operator.placement().calls().store_states().await.map_err(|it| it.to_string())?;
         let silent = states.iter().filter(|it| it.liveness() == StoreLiveness::Disconnected);
         if silent.count() == 2 { Ok(()) } else { Err(format!("{states:?}")) }
     })
@@ -231,7 +232,7 @@ async fn a_member_that_lost_its_directory_never_votes_itself_a_new_group_and_is_
     all_there(&operator, &keys).await;
 
     // With a command the third member joins again, under a new id.
-    let members = operator.placement().get_members().await.expect("a response").members;
+    let members = operator.placement().calls().get_members().await.expect("a response").members;
     let address = format!("http://{}", nodes[2].address);
     let lost = members.iter().find(|m| m.client_urls.contains(&address)).expect("a member");
     let first = nodes[0].address.clone();
@@ -243,7 +244,7 @@ async fn a_member_that_lost_its_directory_never_votes_itself_a_new_group_and_is_
     );
     let done = run(&["placement", "replace", &lost.name, placement[0], placement[1]]).await;
     assert!(done.status.success(), "{done:?}");
-    let members = operator.placement().get_members().await.expect("a response").members;
+    let members = operator.placement().calls().get_members().await.expect("a response").members;
     let again = members.iter().find(|m| m.client_urls.contains(&address)).expect("a member");
     assert!(members.len() == 3 && again.name == lost.name && again.member_id > 3, "{members:?}");
     let twice = run(&["placement", "replace", &lost.name, placement[0], placement[1]]).await;

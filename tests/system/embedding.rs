@@ -89,7 +89,7 @@ async fn a_replica_that_missed_more_than_the_log_keeps_comes_back_by_snapshot() 
         client.put(format!("k{n:03}"), value.clone()).await.expect("a write");
     }
     eventually("the leader has forgotten what the store needs", MAX_WAIT, async || {
-        let found = operator.placement().region_by_key("k000".into()).await;
+        let found = operator.placement().calls().region_by_key("k000".into()).await;
         let region = found.map_err(|error| error.to_string())?.ok_or("no region")?;
         let leader = region.leader.ok_or("no leader")?;
         let detail = operator.replica(region.region.id.0, leader.store.0, false).await?;

@@ -184,7 +184,7 @@ async fn a_paused_process_loses_its_regions_for_a_while_and_shows_nothing_old() 
         let region = (0..leaders::REGIONS).find(is_led).expect("it leads most");
         let key = Bytes::from(format!("{}mark", prefix(region)));
         client.put(key.clone(), "old").await.expect("it is written");
-        let found = client.placement().region_by_key(key.clone()).await;
+        let found = client.placement().calls().region_by_key(key.clone()).await;
         let found = found.expect("placement responds").expect("it is there").region;
         let context = Context {
             region_id: found.id.0,
@@ -326,7 +326,7 @@ async fn scans_of_a_large_region_and_of_what_was_deleted_there_move_no_leader() 
 
     let traffic = Traffic::start(client).await;
     let before = cluster.leader_terms().await;
-    let region = client.placement().region_by_key(key("kept", 0)).await;
+    let region = client.placement().calls().region_by_key(key("kept", 0)).await;
     let region = region.expect("placement responds").expect("it is there");
     let leader = region.leader.expect("it has a leader");
     let context = Context {

@@ -52,7 +52,7 @@ async fn leads(cluster: &Cluster, node: usize, is_meant: impl Fn(usize) -> bool)
 async fn let_lead(cluster: &Cluster, node: usize, key: &'static str) {
     let store = cluster.stores[node];
     eventually("the node leads the region", MAX_WAIT, async || {
-        let found = cluster.operator.placement().region_by_key(key.into()).await;
+        let found = cluster.operator.placement().calls().region_by_key(key.into()).await;
         let region = found.map_err(|error| error.to_string())?.ok_or("no region")?;
         if region.leader.is_some_and(|leader| leader.store.0 == store) {
             return Ok(());

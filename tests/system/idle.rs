@@ -67,7 +67,8 @@ async fn split_into(client: &KvClient, regions: usize) {
     let admin = AdminClient::new(client.placement().clone());
     let keys: Vec<Bytes> = (1..regions).map(|n| format!("k{n:06}").into()).collect();
     for part in keys.chunks(SPLIT_KEYS) {
-        let whole = client.placement().region_by_key(part[0].clone()).await.expect("placement");
+        let whole =
+            client.placement().calls().region_by_key(part[0].clone()).await.expect("placement");
         let whole = whole.expect("a region").region.id;
         admin.split_region(whole, &SplitAt::Keys(part.to_vec())).await.expect("a split");
     }
@@ -182,7 +183,7 @@ async fn lose_a_store(cluster: &mut Cluster, window: Duration) {
     // Placement has spread the busy regions meanwhile. Those that it gave to the store are no others any more.
     let mut kept = Vec::new();
     for key in used {
-        let info = client.placement().region_by_key(key.clone()).await.expect("placement");
+        let info = client.placement().calls().region_by_key(key.clone()).await.expect("placement");
         kept.extend(info.filter(is_led_by_others).map(|_| key));
     }
     let usual = slow(&waits, &kept);

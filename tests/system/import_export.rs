@@ -216,7 +216,7 @@ async fn a_cluster_is_copied_by_tikvs_protocol_with_its_expiry_or_at_one_timesta
     assert_eq!(target.txn_pairs().await, pairs(&[("t/1", "old"), ("t/3", "old")]));
     target.json(&[&copy[..], &["--txn"]].concat()).await;
     assert_eq!(target.txn_pairs().await, source.txn_pairs().await);
-    let state = source.kv.placement().gc_state().await.expect("the state of collection");
+    let state = source.kv.placement().calls().gc_state().await.expect("the state of collection");
     assert_eq!(state.gc_barriers, []);
 
     let error = source.error(&copy).await;
@@ -266,7 +266,7 @@ async fn a_copy_fails_if_the_source_collects_garbage_past_its_timestamp() {
         if options.progress.status().step == "copying" { Poll::Ready(()) } else { Poll::Pending }
     })
     .await;
-    let barriers = placement.gc_state().await.expect("the state of collection").gc_barriers;
+    let barriers = placement.calls().gc_state().await.expect("the state of collection").gc_barriers;
     placement.delete_gc_barrier(&barriers[0].barrier_id).await.expect("it is removed");
     source.txn.gc(source.txn.timestamp().await.expect("a timestamp")).await.expect("collected");
     let error = copy.await.expect_err("it was overtaken").to_string();

@@ -168,7 +168,7 @@ impl Watch {
 }
 
 async fn large_region(operator: &Operator) -> Result<RegionInfo, String> {
-    let found = operator.placement().region_by_key("large/".into()).await;
+    let found = operator.placement().calls().region_by_key("large/".into()).await;
     found.map_err(|error| error.to_string())?.ok_or_else(|| "no region".to_owned())
 }
 

@@ -90,7 +90,8 @@ async fn a_keyspace_takes_no_range_that_holds_plain_keys() {
     kv.put(numbered(b'r', 300), "1").await.expect("a put");
     txns.put(numbered(b'x', 600), "1").await.expect("a commit");
     create_keyspace(address, "shop").await;
-    let shop = kv.placement().load_keyspace("shop").await.expect("a response").expect("it exists");
+    let shop =
+        kv.placement().calls().load_keyspace("shop").await.expect("a response").expect("it exists");
     assert_eq!(shop.id, Some(4));
     assert_refused(raw_client(address, "DEFAULT").await.map(drop), "DEFAULT cannot be used");
     assert_eq!(kv.scan("", "", 99).await.expect("a scan").len(), 2);

@@ -498,7 +498,8 @@ async fn a_region_fails_over_and_serves_its_client_while_placement_is_down() {
     cluster.operator.kv().put("key", "1").await.expect("a write");
     // A store fetches the addresses of its peers with its next heartbeat.
     let heartbeats = async || {
-        let stores = cluster.operator.placement().get_stores(true).await.expect("the stores");
+        let stores =
+            cluster.operator.placement().calls().get_stores(true).await.expect("the stores");
         stores.iter().map(|store| store.last_heartbeat).collect::<Vec<_>>()
     };
     for _ in 0..2 {

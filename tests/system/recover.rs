@@ -170,7 +170,7 @@ async fn a_keyspace_id_and_a_safe_point_that_the_surviving_member_has_missed_sta
     client.put("key", "new").await.expect("a write");
     create_keyspace(&members[1], "shop").await;
     let point = client.timestamp().await.expect("a timestamp").0;
-    operator.placement().update_gc_safe_point(point).await.expect("a request");
+    operator.placement().calls().update_gc_safe_point(point).await.expect("a request");
     eventually("the old version is removed", MAX_WAIT, async || {
         let versions = client.history("key").await.map_err(|error| error.to_string())?.versions;
         if versions.len() == 1 { Ok(()) } else { Err(format!("{versions:?}")) }
@@ -187,13 +187,13 @@ async fn a_keyspace_id_and_a_safe_point_that_the_surviving_member_has_missed_sta
     let operator = Operator::connect(&members[..1]).await;
     let placement = operator.placement();
     eventually("the safe point is back", MAX_WAIT, async || {
-        let now = placement.gc_safe_point().await.map_err(|error| error.to_string())?;
+        let now = placement.calls().gc_safe_point().await.map_err(|error| error.to_string())?;
         if now >= point { Ok(()) } else { Err(format!("{now} is before {point}")) }
     })
     .await;
     create_keyspace(&members[0], "bank").await;
     post(&members[0], "/pd/api/v2/keyspaces", r#"{"name": "shop", "id": 1}"#).await;
-    let id = async |name| placement.load_keyspace(name).await.expect("a response")?.id;
+    let id = async |name| placement.calls().load_keyspace(name).await.expect("a response")?.id;
     assert_eq!((id("shop").await, id("bank").await), (Some(1), Some(16_385)));
 }
 
@@ -238,7 +238,7 @@ async fn a_store_at_the_address_of_another_does_not_count_as_that_one() {
     let id = placement.alloc_id(1).await.expect("an id").start;
     let address = cluster.nodes[0].address.replace("127.0.0.1", "localhost");
     let store = esker_rpc::proto::metapb::Store { id, address, ..Default::default() };
-    placement.put_store(store).await.expect("placement compares addresses as text");
+    placement.calls().put_store(store).await.expect("placement compares addresses as text");
     let errors = cluster.nodes.run(&words("region recover".to_owned())).await.errors;
     assert!(errors.contains("this is store") && errors.contains("--lost-stores"), "{errors}");
 }

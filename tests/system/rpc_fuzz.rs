@@ -738,7 +738,8 @@ async fn send_mutated_requests() {
     // registered above, which do not exist, are never filled.
     let store = node.store_id().expect("it has one");
     eventually("every region is on the map, led by the store that has it", MAX_WAIT, async || {
-        let found = operator.placement().scan_regions(&esker_model::KeyRange::all(), 0).await;
+        let found =
+            operator.placement().calls().scan_regions(&esker_model::KeyRange::all(), 0).await;
         let found = found.map_err(|error| error.to_string())?;
         let mut reached = Some(Bytes::new());
         for info in &found {

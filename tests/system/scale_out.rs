@@ -188,7 +188,7 @@ async fn three_stores_grow_to_five_under_load_and_end_balanced() {
     let within = MAX_WAIT * u32::try_from(keys.div_ceil(4 * KEYS)).expect("fewer keys");
     eventually("the five stores are balanced", within, async || {
         let shares = traffic.second(&cluster).await;
-        let running = cluster.operator.placement().operators(None, 0).await;
+        let running = cluster.operator.placement().calls().operators(None, 0).await;
         let running = running.map_err(|error| error.to_string())?.operators;
         if is_balanced(&shares) && running.is_empty() {
             Ok(())

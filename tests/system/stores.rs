@@ -184,7 +184,7 @@ async fn replicas_are_where_rules_and_labels_say_and_what_cannot_be_is_refused()
     let rule = "rule set eu --from eu/ --to eu0 --voters 1:zone=d";
     cluster.nodes.json(&words(rule.to_owned())).await;
     eventually("the rule is met", MAX_WAIT, async || {
-        let found = cluster.operator.placement().region_by_key("eu/1".into()).await;
+        let found = cluster.operator.placement().calls().region_by_key("eu/1".into()).await;
         let found = found.map_err(|error| error.to_string())?.ok_or("no region")?.region;
         let stores: Vec<_> = found.peers.iter().map(|peer| peer.store.0).collect();
         let is_met = found.range.start() == "eu/" && stores == [id];
@@ -227,7 +227,7 @@ async fn a_voter_moves_when_a_rule_needs_its_store_for_a_learner() {
         .json(&words("rule set log --voters 3:disk!=ssd --learners 1:zone=c".to_owned()))
         .await;
     eventually("the rule is met", MAX_WAIT, async || {
-        let found = cluster.operator.placement().region_by_key("log/1".into()).await;
+        let found = cluster.operator.placement().calls().region_by_key("log/1".into()).await;
         let found = found.map_err(|error| error.to_string())?.ok_or("no region")?.region;
         let voters = found.peers.iter().filter(|peer| peer.role == Role::Voter).count();
         let learns = found.peer_on(StoreId(only)).is_some_and(|peer| peer.role == Role::Learner);

@@ -131,7 +131,8 @@ impl Loaded {
         let Cluster { nodes, operator, stores } = &self.cluster;
         operator.whole(REPLICAS, MAX_WAIT).await;
         eventually("the node leads", MAX_WAIT, async || {
-            let members = operator.placement().get_members().await.map_err(|e| e.to_string())?;
+            let members =
+                operator.placement().calls().get_members().await.map_err(|e| e.to_string())?;
             let url = format!("http://{}", nodes[number].address);
             let member = members.members.iter().find(|member| member.client_urls.contains(&url));
             let name = &member.expect("every node is a member").name;

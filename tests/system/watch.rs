@@ -54,8 +54,11 @@ fn range(start: &'static str, end: &'static str) -> KeyRange {
 async fn move_leader(placement: &PlacementClient, key: Bytes) {
     let admin = AdminClient::new(placement.clone());
     eventually("the leader moves", MAX_WAIT, async || {
-        let found =
-            placement.region_by_key(key.clone()).await.map_err(|error| error.to_string())?;
+        let found = placement
+            .calls()
+            .region_by_key(key.clone())
+            .await
+            .map_err(|error| error.to_string())?;
         let found = found.ok_or("there is no region")?;
         let leader = found.leader.ok_or("it has no leader")?.store;
         let mut stores = found.region.peers.iter().map(|peer| peer.store);
@@ -72,7 +75,8 @@ async fn merge(placement: &PlacementClient, source: Bytes, target: Bytes) {
     eventually("the regions merge", MAX_WAIT, async || {
         let mut ids = Vec::new();
         for key in [&source, &target] {
-            let found = placement.region_by_key(key.clone()).await.map_err(|it| it.to_string())?;
+            let found =
+                placement.calls().region_by_key(key.clone()).await.map_err(|it| it.to_string())?;
             ids.push(found.ok_or("there is no region")?.region.id);
         }
         let merged = admin.merge_region(ids[0], ids[1], MAX_WAIT).await;

@@ -84,7 +84,7 @@ pub struct Restored {
 /// If the wait ends in vain, the next request reports why.
 async fn await_first_region(client: &BulkClient) {
     let waiting = async {
-        while matches!(client.placement().is_bootstrapped().await, Ok(false)) {
+        while matches!(client.placement().calls().is_bootstrapped().await, Ok(false)) {
             tokio::time::sleep(BOOTSTRAP_POLL_INTERVAL).await;
         }
     };
@@ -188,7 +188,7 @@ async fn write_and_verify(
     session.progress.begin("writing", Some(total));
     let write =
         |at: usize| pieces[at].clone().write(session.clone(), Arc::clone(target), is_resumed);
-    let stores = session.client.placement().get_stores(true).await?.len();
+    let stores = session.client.placement().calls().get_stores(true).await?.len();
     let writers = (stores / STORES_PER_WRITER).clamp(1, workers);
     let digests = run_all(writers, pieces.len(), write).await?;
 

@@ -112,7 +112,7 @@ impl AdminClient {
                 },
             };
             let range = KeyRange::from(start.clone());
-            let page = self.placement.scan_regions(&range, MAX_REGIONS_PER_PAGE).await?;
+            let page = self.placement.calls().scan_regions(&range, MAX_REGIONS_PER_PAGE).await?;
             let before = regions.len();
             // Skip regions that begin before this page, because the previous page returned them.
             regions.extend(
@@ -130,13 +130,13 @@ impl AdminClient {
     /// # Errors
     /// `NotFound` if placement knows no region with this id.
     pub async fn region(&self, region: RegionId) -> Result<RegionInfo, ClientError> {
-        let found = self.placement.region_by_id(region).await?;
+        let found = self.placement.calls().region_by_id(region).await?;
         found.ok_or(ClientError::NoSuchRegion { region })
     }
 
     /// The stores of the cluster, without those that have left it.
     pub async fn stores(&self) -> Result<Vec<StoreInfo>, ClientError> {
-        let states = self.placement.store_states().await?;
+        let states = self.placement.calls().store_states().await?;
         let stores = states.into_iter().filter_map(|state| {
             let is_alive = state.liveness() == wire::StoreLiveness::Alive;
             let store = state.store.filter(|store| store.state() != StoreState::Tombstone)?;
@@ -152,7 +152,7 @@ impl AdminClient {
     /// `NotFound` if placement knows no store with this id.
     #[doc(hidden)]
     pub async fn address(&self, store: StoreId) -> Result<String, ClientError> {
-        match self.placement.get_store(store).await {
+        match self.placement.calls().get_store(store).await {
             Ok((known, _)) => Ok(known.address),
             Err(ClientError::PlacementRefused { kind: ErrorType::EntryNotFound, .. }) => {
                 Err(ClientError::NoStore { store })

@@ -346,7 +346,7 @@ impl BulkClient {
     async fn await_feature(&self, feature: Feature) -> Result<(), BulkError> {
         let until = Instant::now() + FEATURE_TIMEOUT;
         loop {
-            let version = self.placement().cluster_version().await?.version;
+            let version = self.placement().calls().cluster_version().await?.version;
             match FeatureGate::new(version).require(feature) {
                 Ok(()) => return Ok(()),
                 Err(_) if Instant::now() < until => sleep(FEATURE_POLL_INTERVAL).await,

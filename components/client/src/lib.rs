@@ -40,7 +40,8 @@
 //! are enabled.
 //!
 //! The crate `esker` exports part of this crate to programs. Methods that serve only Esker's own crates
-//! are `#[doc(hidden)]`, and only those may take or return protobuf messages.
+//! are `#[doc(hidden)]` or belong to a type that it does not export, and only those may take or return
+//! protobuf messages.
 
 #![warn(missing_docs)]
 

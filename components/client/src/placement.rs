@@ -75,9 +75,18 @@ pub const NOT_LEADER: &str = "not leader";
 /// Methods name their other errors.
 #[derive(Clone)]
 pub struct PlacementClient {
-    shared: Arc<Shared>,
+    calls: PlacementCalls,
     /// The members in this process.
     local: Arc<[Arc<dyn LocalOracle>]>,
+}
+
+/// The calls that stores, operators' tools and the other clients make to placement. Many take or return
+/// protobuf messages, so the crate `esker` does not export this type. They end and fail as those of
+/// [`PlacementClient`] do.
+#[doc(hidden)]
+#[derive(Clone)]
+pub struct PlacementCalls {
+    shared: Arc<Shared>,
 }
 
 struct Shared {
@@ -149,7 +158,7 @@ impl PlacementClient {
             txn_clients: Default::default(),
         });
         tokio::spawn(leader::Leader::refresh_members_loop(Arc::downgrade(&shared.leader)));
-        Ok(PlacementClient { shared, local: Arc::default() })
+        Ok(PlacementClient { calls: PlacementCalls { shared }, local: Arc::default() })
     }
 
     /// A clone that gets its timestamps by a function call while one of these members leads.
@@ -159,18 +168,24 @@ impl PlacementClient {
         &self,
         members: impl IntoIterator<Item = Arc<dyn LocalOracle>>,
     ) -> Self {
-        PlacementClient { shared: Arc::clone(&self.shared), local: members.into_iter().collect() }
+        PlacementClient { calls: self.calls.clone(), local: members.into_iter().collect() }
     }
 
     /// The transaction clients that were made from this client or its clones.
     pub(crate) fn txn_clients(&self) -> &crate::txn::TxnClients {
-        &self.shared.txn_clients
+        &self.calls.shared.txn_clients
+    }
+
+    /// The calls for Esker's own crates.
+    #[doc(hidden)]
+    pub fn calls(&self) -> &PlacementCalls {
+        &self.calls
     }
 
     /// The dialer with which the client opens connections.
     #[doc(hidden)]
     pub fn dialer(&self) -> &Dialer {
-        self.shared.leader.dialer()
+        self.calls.shared.leader.dialer()
     }
 
     /// A new client for raw keys, which reaches all stores over the network. It has its own
@@ -192,12 +207,12 @@ impl PlacementClient {
     /// The id of the cluster that the client is connected to. It never changes. It was drawn when
     /// the cluster was bootstrapped, and distinguishes it from other clusters.
     pub fn cluster_id(&self) -> u64 {
-        self.shared.cluster_id
+        self.calls.shared.cluster_id
     }
 
     /// The address of the member that leads (`host:port`), as far as this client knows.
     pub fn leader_address(&self) -> String {
-        self.shared.leader.address()
+        self.calls.shared.leader.address()
     }
 
     /// The leader's address after checking that it still leads, for a caller that connects to the
@@ -206,16 +221,16 @@ impl PlacementClient {
     pub async fn find_leader(&self) -> Result<String, ClientError> {
         self.tso(1).await?;
         // A forwarded call succeeds whichever member leads, so it does not confirm the address.
-        let current = self.shared.leader.current();
+        let current = self.calls.shared.leader.current();
         if current.has_forwarder() {
-            self.shared.leader.probe(current.generation).await;
+            self.calls.shared.leader.probe(current.generation).await;
         }
         Ok(self.leader_address())
     }
 
     /// Why the latest search for the leader found none, if it ended after `since`.
     pub(crate) fn search_failure_since(&self, since: Instant) -> Option<String> {
-        self.shared.leader.search_failure_since(since)
+        self.calls.shared.leader.search_failure_since(since)
     }
 }
 

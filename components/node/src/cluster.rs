@@ -295,7 +295,7 @@ impl Cluster {
             size.persist(&directory)?;
         }
         // A member that an operator has removed serves no client.
-        let members = nodes[0].placement().get_members().await?.members;
+        let members = nodes[0].placement().calls().get_members().await?.members;
         let is_member = |node: &&Node| {
             members
                 .iter()
@@ -438,7 +438,7 @@ async fn is_removed_store(error: &Error, dialer: Dialer, join: &[String]) -> boo
             let Ok(placement) = connect(dialer, join.to_vec()).await else { return false };
             let is_left_out = |stores: Vec<Store>| stores.iter().all(|it| it.id != owner.store_id);
             placement.cluster_id() == owner.cluster_id
-                && placement.get_stores(true).await.is_ok_and(is_left_out)
+                && placement.calls().get_stores(true).await.is_ok_and(is_left_out)
         }
         _ => error.source_as::<ClientError>().is_some_and(|it| it.kind() == ErrorKind::Removed),
     }

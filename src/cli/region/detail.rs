@@ -71,7 +71,7 @@ pub async fn detail(admin: &AdminClient, region: RegionInfo) -> RegionDetail {
         Ok(admin.replica(RegionId(region.id), StoreId(peer.store), false).await?)
     });
     let responses = futures_util::future::join_all(requests).await;
-    let asked = admin.placement().operators(Some(RegionId(region.id)), 0).await;
+    let asked = admin.placement().calls().operators(Some(RegionId(region.id)), 0).await;
     let chosen: Option<ReplicaCounts> =
         asked.ok().and_then(|response| response.chosen?.try_into().ok());
     region.chosen_replicas = chosen.map(ChosenView::from);

@@ -10,7 +10,7 @@ use crate::cli::view::duration;
 
 /// Warns about faults in placement's map. It prints nothing if the caller may not read them.
 pub async fn warn_of_map_problems(admin: &AdminClient) {
-    if let Ok(faults) = admin.placement().check_region_map().await {
+    if let Ok(faults) = admin.placement().calls().check_region_map().await {
         for line in lines(&faults) {
             note(&line);
         }

@@ -93,7 +93,7 @@ impl RecoverArguments {
     /// Removes the lost stores that placement has no record of. Until then it does not replace
     /// their replicas.
     async fn remove_unknown_stores(&self, admin: &AdminClient) -> Result<(), CliError> {
-        let known = admin.placement().get_stores(false).await?;
+        let known = admin.placement().calls().get_stores(false).await?;
         let mut unknown = self.lost_stores.clone();
         unknown.retain(|id| known.iter().all(|store| store.id != id.0));
         if !unknown.is_empty() {

@@ -215,7 +215,7 @@ async fn change(
 /// Waits for a change of regions, and meanwhile shows their operators.
 async fn watch<T>(admin: &AdminClient, regions: &[RegionId], change: impl Future<Output = T>) -> T {
     let status = async || {
-        let response = admin.placement().operators(None, 0).await.ok()?;
+        let response = admin.placement().calls().operators(None, 0).await.ok()?;
         Some(progress(&response.operators, regions))
     };
     output::watch(change, status).await

@@ -88,7 +88,7 @@ pub async fn wait(admin: &AdminClient, store: StoreId) -> Result<(), CliError> {
     // When the drain was last seen unblocked.
     let mut last_unblocked = Instant::now();
     let ended = loop {
-        let blocker = match admin.placement().store_states().await {
+        let blocker = match admin.placement().calls().store_states().await {
             Err(error) => Some(CliError::from(error)),
             Ok(all) => {
                 let is_target = |state: &&wire::StoreState| {

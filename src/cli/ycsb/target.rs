@@ -159,10 +159,10 @@ fn rocksdb(directory: &Path, plan: &Plan, json: bool) -> Result<Vec<PhaseReport>
 /// Checks that the stores of the cluster have enough free space for the records.
 async fn check_stores(client: &KvClient, plan: &Plan) -> Result<(), CliError> {
     let placement = client.placement();
-    let stores = placement.get_stores(true).await?;
+    let stores = placement.calls().get_stores(true).await?;
     let mut disks = BTreeMap::new();
     for store in &stores {
-        let (store, stats) = placement.get_store(esker_model::StoreId(store.id)).await?;
+        let (store, stats) = placement.calls().get_store(esker_model::StoreId(store.id)).await?;
         // A store that has not reported yet has no disk figures.
         if stats.capacity == 0 {
             return Ok(());

@@ -37,7 +37,7 @@ async fn a_node_of_another_host_cannot_speak_as_a_store() {
         .await
         .expect("its own store");
     assert_denied(checked::raft(other.clone(), iter([batch.clone()])).await);
-    let member = placement.get_members().await.expect("the members").members[0].member_id;
+    let member = placement.calls().get_members().await.expect("the members").members[0].member_id;
     assert_denied(
         checked::raft(other.clone(), iter([RaftBatch { from_store: 1 << 63 | member, ..batch }]))
             .await,
@@ -57,7 +57,7 @@ async fn a_node_of_another_host_cannot_speak_as_a_store() {
     let stats = Some(pdpb::StoreStats { store_id, ..Default::default() });
     let heartbeat = pdpb::StoreHeartbeatRequest { header: header(), stats };
     assert_denied(pd.store_heartbeat(heartbeat).await);
-    let (store, _) = placement.get_store(StoreId(store_id)).await.expect("the store");
+    let (store, _) = placement.calls().get_store(StoreId(store_id)).await.expect("the store");
     let moved = metapb::Store { address: "db-9.invalid:1".to_owned(), ..store.clone() };
     let replacing =
         metapb::Store { id: placement.alloc_id(1).await.expect("an id").start, ..store };

@@ -160,7 +160,7 @@ async fn a_keyspace_serves_the_published_client_and_nothing_beyond() {
         txn.commit().await.expect("a commit");
     }
     assert_denied(raw("bank").await.map(drop));
-    assert_denied(secure.placement("shop").await.update_gc_safe_point(1).await);
+    assert_denied(secure.placement("shop").await.calls().update_gc_safe_point(1).await);
 
     let keys: [(&'static [u8], &'static [u8]); 3] = [
         (b"r\0\0\x01k", b"r\0\0\x02k"),

@@ -90,8 +90,10 @@ async fn split_and_merge(kv: &KvClient, number: usize) {
     kv.split_region(vec![key.clone()]).await.expect("the region splits");
     eventually("the regions merge", MAX_WAIT, async || {
         let failed = |error: ClientError| error.to_string();
-        let right = placement.region_by_key(key.clone()).await.map_err(failed)?.unwrap().region;
-        let left = placement.previous_region(key.clone()).await.map_err(failed)?.unwrap().region;
+        let right =
+            placement.calls().region_by_key(key.clone()).await.map_err(failed)?.unwrap().region;
+        let left =
+            placement.calls().previous_region(key.clone()).await.map_err(failed)?.unwrap().region;
         let admin = AdminClient::new(placement.clone());
         admin.merge_region(left.id, right.id, Duration::from_secs(20)).await.map_err(failed)
     })

@@ -112,7 +112,7 @@ async fn a_keyspace_or_a_range_is_restored_beside_other_data() {
     target.json(&format!("backup restore {url} --keyspace shop --to b")).await;
     assert_eq!(target.get_in("shop", "apple").await.as_deref(), Some("shop"));
     assert_eq!(target.get_in("shop", "pear").await, None);
-    let other = target.kv.placement().load_keyspace("first").await;
+    let other = target.kv.placement().calls().load_keyspace("first").await;
     assert_eq!(other.unwrap_err().kind(), esker::ErrorKind::NotFound);
     let restored = target.json(&format!("backup restore {url} --prefix a --raw")).await;
     assert_eq!((&restored["txn_records"], &restored["raw_records"]), (&0.into(), &3.into()));

@@ -181,7 +181,7 @@ impl Cluster {
     /// Waits until placement knows exactly `count` stores that were not removed.
     pub async fn knows(&self, count: usize) {
         eventually("placement knows all stores", MAX_WAIT, async || {
-            let known = self.operator.placement().get_stores(true).await;
+            let known = self.operator.placement().calls().get_stores(true).await;
             let known = known.map_err(|error| error.to_string())?.len();
             if known == count { Ok(()) } else { Err(format!("{known} stores")) }
         })
@@ -196,7 +196,7 @@ impl Cluster {
 
     /// The region that contains `key`, and the store that leads it.
     pub async fn region_of(&self, key: &'static str) -> (Region, u64) {
-        let found = self.operator.placement().region_by_key(key.into()).await;
+        let found = self.operator.placement().calls().region_by_key(key.into()).await;
         let found = found.expect("placement responds").expect("the cluster has regions");
         (found.region, found.leader.expect("a region that works has a leader").store.0)
     }

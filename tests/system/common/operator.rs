@@ -53,19 +53,23 @@ impl Operator {
 
     /// The regions that hold keys of a range, in the order of their keys.
     pub async fn regions_in(&self, range: &KeyRange) -> Vec<RegionInfo> {
-        self.placement.scan_regions(range, 0).await.expect("placement responds")
+        self.placement.calls().scan_regions(range, 0).await.expect("placement responds")
     }
 
     /// The store that listens at an address.
     pub async fn store_at(&self, address: &str) -> u64 {
-        let stores = self.placement.get_stores(true).await.expect("placement responds");
+        let stores = self.placement.calls().get_stores(true).await.expect("placement responds");
         let found = stores.iter().find(|store| store.address == address);
         found.unwrap_or_else(|| panic!("no store at {address}: {stores:?}")).id
     }
 
     pub async fn address(&self, store: u64) -> Result<String, String> {
-        let (store, _) =
-            self.placement.get_store(StoreId(store)).await.map_err(|error| error.to_string())?;
+        let (store, _) = self
+            .placement
+            .calls()
+            .get_store(StoreId(store))
+            .await
+            .map_err(|error| error.to_string())?;
         Ok(store.address)
     }
 
@@ -131,6 +135,7 @@ impl Operator {
         eventually("every region has all its replicas", within, async || {
             let regions = self
                 .placement
+                .calls()
                 .scan_regions(&KeyRange::all(), 0)
                 .await
                 .map_err(|error| error.to_string())?;

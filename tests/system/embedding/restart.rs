@@ -53,7 +53,8 @@ async fn drain(cluster: &Cluster, admin: &AdminClient, node: usize) {
     let store = cluster.nodes()[node].store_id().expect("a store");
     admin.decommission_store(store, Retirement::Drain, None).await.expect("it may leave");
     eventually("the store has left", MAX_WAIT, async || {
-        let stores = admin.placement().get_stores(true).await.map_err(|error| error.to_string())?;
+        let stores =
+            admin.placement().calls().get_stores(true).await.map_err(|error| error.to_string())?;
         if stores.iter().any(|other| other.id == store.0) {
             Err("it is there".into())
         } else {

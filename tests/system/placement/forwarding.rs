@@ -47,7 +47,7 @@ async fn a_follower_forwards_the_calls_of_a_client_that_cannot_reach_the_leader(
     let client = client.await.expect("nothing is broken yet");
     let (_reports, outgoing) = mpsc::channel(1);
     let (opened, mut streams) = mpsc::unbounded_channel();
-    let _commands = client.region_heartbeats(outgoing, move || _ = opened.send(()));
+    let _commands = client.calls().region_heartbeats(outgoing, move || _ = opened.send(()));
     let mut next_stream = async || timeout(MAX_WAIT, streams.recv()).await;
     next_stream().await.expect("a direct stream");
     let (leader, before) = (client.leader_address(), client.tso(1).await.expect("a timestamp"));
@@ -56,16 +56,20 @@ async fn a_follower_forwards_the_calls_of_a_client_that_cannot_reach_the_leader(
     let forwarded = client.tso(1).await.expect("a forwarded timestamp");
     let direct = placed.cluster.operator.placement().tso(1).await.expect("a timestamp");
     assert!(before < forwarded && forwarded < direct);
-    client.gc_safe_point().await.expect("the safe point");
-    client.gc_state().await.expect("the barriers");
-    assert!(client.region_by_key("a".into()).await.expect("a lookup").is_some());
-    let store_id = client.get_stores(true).await.expect("the stores")[0].id;
-    client.store_heartbeat(StoreStats { store_id, ..Default::default() }).await.expect("taken");
+    client.calls().gc_safe_point().await.expect("the safe point");
+    client.calls().gc_state().await.expect("the barriers");
+    assert!(client.calls().region_by_key("a".into()).await.expect("a lookup").is_some());
+    let store_id = client.calls().get_stores(true).await.expect("the stores")[0].id;
+    client
+        .calls()
+        .store_heartbeat(StoreStats { store_id, ..Default::default() })
+        .await
+        .expect("taken");
     next_stream().await.expect("a forwarded stream");
     assert_eq!(placed.cluster.nodes[placed.leader().0].address, leader, "the leader has stayed");
 
     broken.send_replace(None);
-    client.store_states().await.expect("a call that is never forwarded");
+    client.calls().store_states().await.expect("a call that is never forwarded");
     assert!(client.tso(1).await.expect("a direct timestamp") > direct);
     next_stream().await.expect("a direct stream again");
 }

@@ -17,7 +17,7 @@ async fn a_tikv_client_that_starts_just_after_a_leader_died_can_write() {
     // The first node has placement, and must stay.
     let victim = cluster.stores[1];
     eventually("the victim leads", MAX_WAIT, async || {
-        let found = cluster.operator.placement().region_by_key("key".into()).await;
+        let found = cluster.operator.placement().calls().region_by_key("key".into()).await;
         let found = found.map_err(|error| error.to_string())?.ok_or("no region")?;
         if found.leader.is_some_and(|leader| leader.store.0 == victim) {
             return Ok(());
@@ -41,7 +41,8 @@ async fn a_placement_leader_whose_store_was_removed_is_healthy_for_java_clients(
     let listed = cluster.nodes.json(&words("store list".to_owned())).await.to_string();
     let own = env!("CARGO_PKG_VERSION");
     assert!(listed.contains(&format!(r#""version":"{own}""#)), "{listed}");
-    let stores = cluster.operator.placement().get_stores(true).await.expect("placement responds");
+    let stores =
+        cluster.operator.placement().calls().get_stores(true).await.expect("placement responds");
     assert!(stores.iter().all(|store| store.version == own), "{stores:?}");
 
     cluster.nodes.json(&words(format!("store drain {} --wait", cluster.stores[0]))).await;

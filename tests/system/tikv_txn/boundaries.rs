@@ -45,7 +45,8 @@ impl Small {
     }
 
     async fn id_at(&self, stored: &[u8]) -> u64 {
-        let found = self.operator.placement().region_by_key(Bytes::copy_from_slice(stored)).await;
+        let found =
+            self.operator.placement().calls().region_by_key(Bytes::copy_from_slice(stored)).await;
         found.expect("placement responds").expect("a region").region.id.0
     }
 

@@ -19,7 +19,8 @@ const KEYS_OF_A_REGION: usize = 10;
 /// leaves the range locked. With `commits`, the primary is committed.
 async fn abandon_deletion(setting: &Setting, numbers: Range<usize>, commits: bool) {
     let (tikv, primary) = (setting.client(Layout::Plain).await, key(numbers.start - 1));
-    let route = setting.operator.placement().region_by_key(Layout::Plain.bound(&primary)).await;
+    let route =
+        setting.operator.placement().calls().region_by_key(Layout::Plain.bound(&primary)).await;
     let route = route.expect("placement responds").expect("a region");
     let address = setting.operator.address(route.leader.expect("a leader").store.0).await;
     let store = TikvClient::connect(format!("http://{}", address.expect("an address"))).await;

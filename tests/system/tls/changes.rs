@@ -148,7 +148,8 @@ async fn a_node_whose_renewed_certificate_expires_stops_leading_and_the_status_s
     };
     reports("certificate_expiring", "expires in 47 hours").await;
     let (region, _) = cluster.region_of("key").await;
-    let stores = cluster.operator.placement().get_stores(true).await.expect("placement responds");
+    let stores =
+        cluster.operator.placement().calls().get_stores(true).await.expect("placement responds");
     let store = stores.iter().find(|store| store.address == *address).expect("it has joined").id;
     nodes.change(&words(format!("region transfer-leader {} --to {store}", region.id))).await;
 

@@ -18,13 +18,14 @@ type Outcome = Result<(), ClientError>;
 
 async fn set_life_time(placement: &PlacementClient, value: &str) -> Outcome {
     let set = ChangeSetting { name: "gc-life-time".to_owned(), value: value.to_owned() };
-    assert_eq!(placement.configure_scheduling(Some(Change::Set(set))).await?.refusal, "");
+    assert_eq!(placement.calls().configure_scheduling(Some(Change::Set(set))).await?.refusal, "");
     Ok(())
 }
 
 async fn status_until(world: &World, what: &str, is_so: impl Fn(&GcStatus) -> bool) -> GcStatus {
     eventually(what, MAX_WAIT, async || {
-        let status = world.cluster.placement().gc_status().await.expect("placement responds");
+        let status =
+            world.cluster.placement().calls().gc_status().await.expect("placement responds");
         if is_so(&status) { Ok(status) } else { Err(format!("{status:?}")) }
     })
     .await
@@ -75,7 +76,7 @@ async fn a_safe_point_that_is_moved_without_resolving_locks_tears_no_transaction
     live.put("m/live", "kept").await?;
 
     let now = world.client.timestamp().await?;
-    assert_eq!(world.cluster.placement().update_gc_safe_point(now.0).await?, now.0);
+    assert_eq!(world.cluster.placement().calls().update_gc_safe_point(now.0).await?, now.0);
     held_at(&world, live.start_ts().previous(), "live transaction").await;
     only_one_version_is_left(&world, &keys[0]).await;
     assert_eq!(world.read(&keys).await, [some("newest"), some("new"), some("new")]);
@@ -89,7 +90,7 @@ async fn a_safe_point_that_is_moved_without_resolving_locks_tears_no_transaction
 async fn collection_runs_by_itself_behind_barriers_transactions_and_snapshots() -> Outcome {
     let world = World::start().await;
     let (client, placement, keys) = (&world.client, world.cluster.placement(), spread("k"));
-    assert_eq!(placement.gc_status().await?.life_time, Some(Duration::from_secs(600)));
+    assert_eq!(placement.calls().gc_status().await?.life_time, Some(Duration::from_secs(600)));
     abandon_secondaries(&world, &keys).await?;
     let barrier = client.timestamp().await?;
     placement.set_gc_barrier("backup", barrier, Duration::from_secs(3_600)).await?;
@@ -145,7 +146,7 @@ async fn a_cluster_of_raw_keys_is_not_scanned_for_locks() -> Outcome {
     set_life_time(other.cluster.placement(), "1s").await?;
     let written = other.write(&spread("k"), "1").await;
     status_until(&other, "it collects", |status| status.safe_point > written).await;
-    assert_eq!(cluster.placement().gc_status().await?.safe_point, Timestamp::ZERO);
+    assert_eq!(cluster.placement().calls().gc_status().await?.safe_point, Timestamp::ZERO);
     tokio::join!(cluster.stop(), other.stop());
     Ok(())
 }

@@ -50,9 +50,10 @@ impl World {
         operator.split(bounds.into(), 3, MAX_WAIT).await;
         let admin = AdminClient::new(cluster.placement().clone());
         let mut stores = Vec::new();
-        let known = cluster.placement().get_stores(true).await.expect("placement responds");
+        let known = cluster.placement().calls().get_stores(true).await.expect("placement responds");
         for (store, key) in known.into_iter().zip(spread("")) {
-            let found = cluster.placement().region_by_key(memcomparable::encode(&key)).await;
+            let found =
+                cluster.placement().calls().region_by_key(memcomparable::encode(&key)).await;
             let region = found.expect("placement responds").expect("a region").region.id;
             admin.transfer_leader(region, StoreId(store.id), MAX_WAIT).await.expect("it leads");
             let channel = channel::connect(&store.address).await.expect("the store listens");

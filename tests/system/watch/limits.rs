@@ -98,7 +98,7 @@ async fn watched_regions_stay_quiescent_while_they_are_resolved() {
 #[tokio::test(flavor = "multi_thread")]
 async fn malformed_steps_are_refused_one_by_one() {
     let cluster = start(1).await;
-    let store = cluster.placement().get_stores(true).await.unwrap().remove(0);
+    let store = cluster.placement().calls().get_stores(true).await.unwrap().remove(0);
     let feed = FeedClient::connect(format!("http://{}", store.address)).await.unwrap();
     let name = FeedRequest {
         cluster_id: cluster.placement().cluster_id(),
@@ -134,7 +134,7 @@ async fn malformed_steps_are_refused_one_by_one() {
 async fn a_poll_is_repeated_until_it_has_sent_a_mebibyte_or_sixteen_responses() {
     let cluster = start(1).await;
     let client = cluster.client().await.unwrap();
-    let store = cluster.placement().get_stores(true).await.unwrap().remove(0);
+    let store = cluster.placement().calls().get_stores(true).await.unwrap().remove(0);
     let mut feed = FeedClient::connect(format!("http://{}", store.address)).await.unwrap();
     let step = |step: Step| FeedRequest {
         keyspace_id: None,
@@ -146,7 +146,8 @@ async fn a_poll_is_repeated_until_it_has_sent_a_mebibyte_or_sixteen_responses() 
         end_key: "b".into(),
         step: Some(step),
     };
-    let region = cluster.placement().region_by_key(Bytes::from("a")).await.unwrap().unwrap().region;
+    let region =
+        cluster.placement().calls().region_by_key(Bytes::from("a")).await.unwrap().unwrap().region;
     let (region_id, region_epoch) = (region.id.0, Some(region.epoch.into()));
     let subscribe = Subscribe {
         context: Some(Context { region_id, region_epoch, ..Context::default() }),

@@ -59,7 +59,7 @@ fn by_key(mut versions: Vec<Version>) -> Vec<Version> {
 /// Locks a key as a client would that then dies.
 async fn abandon_lock(client: &TxnClient, key: &'static str, lock_ttl: u64) -> Timestamp {
     let (kv, start) = (client.kv(), client.timestamp().await.unwrap());
-    let found = kv.placement().region_by_key(memcomparable::encode(key.as_bytes())).await;
+    let found = kv.placement().calls().region_by_key(memcomparable::encode(key.as_bytes())).await;
     let found = found.unwrap().unwrap();
     let (region_id, region_epoch) = (found.region.id.0, Some(found.region.epoch.into()));
     let prewrite = PrewriteRequest {
@@ -189,7 +189,7 @@ async fn a_resumed_watch_reports_a_range_deletion_before_the_commits_that_follow
     // A record that is wider than its deletion: some versions may be lost, and others are there.
     let (began_ts, range_of_all) = (client.timestamp().await.unwrap().0, Some(Default::default()));
     let unknown = Bypass { range: range_of_all, began_ts, ..Default::default() };
-    client.kv().placement().record_bypass(unknown).await.unwrap();
+    client.kv().placement().calls().record_bypass(unknown).await.unwrap();
     let options = WatchOptions::new().since(later[0].0);
     let mut watch = client.watch_with(range("b", "y"), options).await.unwrap();
     let error = timeout(MAX_WAIT, watch.next()).await.unwrap().unwrap_err();

@@ -23,7 +23,7 @@ pub(super) struct Hold<'a> {
 
 /// The ids of the backups that have a barrier, each with the time that it has left.
 pub(super) async fn live(session: &Session) -> Result<Vec<(String, Duration)>> {
-    let barriers = session.client.placement().gc_state().await?.gc_barriers;
+    let barriers = session.client.placement().calls().gc_state().await?.gc_barriers;
     let ours = barriers.into_iter().filter_map(|barrier| {
         let left = Duration::from_secs(u64::try_from(barrier.ttl_seconds).unwrap_or(0));
         Some((barrier.barrier_id.strip_prefix(NAME_PREFIX)?.to_owned(), left))
@@ -56,7 +56,7 @@ impl<'a> Hold<'a> {
         };
         match placement.set_gc_barrier(&name(&self.header.id), at, self.lifetime).await {
             Ok(()) => Ok(true),
-            Err(error) => match placement.gc_state().await {
+            Err(error) => match placement.calls().gc_state().await {
                 Ok(state) if state.txn_safe_point > at.0 => Ok(false),
                 _ => Err(error.into()),
             },

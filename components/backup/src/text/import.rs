@@ -71,7 +71,7 @@ pub async fn import(
     options: &ImportOptions,
 ) -> Result<Imported> {
     let (scope, ownership) = Scope::open(client, options.txn, options.keyspace.as_deref()).await?;
-    let clock = client.placement().clock().await?;
+    let clock = client.placement().calls().clock().await?;
     let Staged { sorted, split_keys, rows, bytes, notes } =
         stage(inputs, options, ownership, clock).await?;
     let mut ingester = Ingester::new(client, scope, clock, &options.rate_limit, &options.progress);

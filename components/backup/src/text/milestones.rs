@@ -58,7 +58,7 @@ async fn region_ends(
     let mut ends = VecDeque::new();
     while ends.len() <= MAX_REGIONS {
         let Ok(range) = KeyRange::new(start, end.clone()) else { return Some(ends) };
-        let regions = placement.scan_regions(&range, MAX_REGIONS_PER_CALL).await.ok()?;
+        let regions = placement.calls().scan_regions(&range, MAX_REGIONS_PER_CALL).await.ok()?;
         for end in regions.iter().filter_map(|found| found.region.range.end()) {
             ends.push_back(Bytes::copy_from_slice(&end[..end.len().min(MAX_BOUNDARY_BYTES)]));
         }

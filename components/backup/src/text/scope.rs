@@ -59,7 +59,7 @@ impl Scope {
             None => None,
             // `DEFAULT` has id 0, also in TiKV releases that cannot look a keyspace up.
             Some("DEFAULT") => Some(0),
-            Some(name) => match placement.load_keyspace(name).await {
+            Some(name) => match placement.calls().load_keyspace(name).await {
                 Ok(Some(KeyspaceMeta { id: Some(id), .. })) => Some(id),
                 Ok(_)
                 | Err(ClientError::PlacementRefused { kind: ErrorType::EntryNotFound, .. }) => {

@@ -165,13 +165,13 @@ impl Source {
             bounds: scope.prefixed_bounds(&options.from, &options.to)?,
             at: None,
             has_ttl: false,
-            clock: client.placement().clock().await?,
+            clock: client.placement().calls().clock().await?,
             other_keyspaces: HashMap::new(),
             hides_keyspaces: false,
             service: format!("esker-import-{:016x}", rand::random::<u64>()),
         };
         if scope.keyspace.is_none() {
-            let keyspaces = match source.placement.get_all_keyspaces().await {
+            let keyspaces = match source.placement.calls().get_all_keyspaces().await {
                 // A PD without this call. Esker refuses it only to tenants, who cannot read
                 // other keyspaces.
                 Err(ClientError::PlacementRefused { .. }) => Vec::new(),
@@ -207,7 +207,8 @@ impl Source {
         if self.scope.keyspace.is_some() {
             return Ok(true);
         }
-        let stores = self.placement.get_stores(true).await.map_err(|error| self.failed(&error))?;
+        let stores =
+            self.placement.calls().get_stores(true).await.map_err(|error| self.failed(&error))?;
         // Esker's releases begin with 0. It keeps times to live, and would take the probe for a use of `DEFAULT`.
         if stores.iter().any(|store| store.version.starts_with("0.")) {
             return Ok(true);
@@ -319,7 +320,7 @@ impl Source {
         let Some(at) = self.at else { return Ok(()) };
         let oldest = self.set_safe_point(at, SAFE_POINT_LIFETIME).await?.0;
         // A client may collect garbage without regard to service safe points.
-        let collected = self.placement.gc_safe_point().await.map_err(|error| {
+        let collected = self.placement.calls().gc_safe_point().await.map_err(|error| {
             Error::new(
                 ErrorKind::Unavailable,
                 format!("cannot read the source's safe point: {error}"),

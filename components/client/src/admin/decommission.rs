@@ -31,7 +31,7 @@ impl AdminClient {
     ) -> Result<Option<StoreId>, ClientError> {
         let began = Instant::now();
         loop {
-            let response = self.placement.decommission_store(store, how, successor).await?;
+            let response = self.placement.calls().decommission_store(store, how, successor).await?;
             if response.refusal.is_empty() {
                 let successor = StoreId(response.successor_store_id);
                 return Ok(Some(successor).filter(|store| *store != StoreId(0)));
@@ -49,7 +49,7 @@ impl AdminClient {
     /// # Errors
     /// `NotFound` if placement knows no store with this id.
     pub async fn store_state(&self, store: StoreId) -> Result<StoreState, ClientError> {
-        let states = self.placement.store_states().await?;
+        let states = self.placement.calls().store_states().await?;
         let is_target =
             |state: &StoreState| state.store.as_ref().is_some_and(|known| known.id == store.0);
         states.into_iter().find(is_target).ok_or(ClientError::NoStore { store })

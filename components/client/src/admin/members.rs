@@ -170,7 +170,7 @@ impl AdminClient {
     /// All members of the placement driver, each queried concurrently for its state. A member that
     /// does not respond within 1 s counts as silent.
     pub async fn members(&self) -> Result<Vec<MemberInfo>, ClientError> {
-        let response = self.placement.get_members().await?;
+        let response = self.placement.calls().get_members().await?;
         let leader = response.leader;
         let learners = self.learner_ids(leader.as_ref()).await;
         let infos = response.members.into_iter().map(|member| async {
@@ -284,7 +284,7 @@ impl AdminClient {
         let failed =
             |reason: String| ClientError::refused("the member was not made the leader", reason);
         loop {
-            let leader = self.placement.get_members().await?.leader.unwrap_or_default();
+            let leader = self.placement.calls().get_members().await?.leader.unwrap_or_default();
             if leader.name == name {
                 return Ok(());
             }
@@ -352,7 +352,8 @@ impl AdminClient {
 
     /// A connection to the member that leads.
     async fn connect_to_leader(&self) -> Result<FoundingClient<Channel>, String> {
-        let leader = self.placement.get_members().await.map_err(|error| error.to_string())?.leader;
+        let leader =
+            self.placement.calls().get_members().await.map_err(|error| error.to_string())?.leader;
         self.connect_to_member(&leader.ok_or("the placement driver has no leader; try again")?)
             .await
     }

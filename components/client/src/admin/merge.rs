@@ -52,14 +52,14 @@ impl AdminClient {
         let covers_source = |found: &RegionInfo| found.region.range.contains_range(range);
         let mut attempts = 1;
         loop {
-            let response = self.placement.merge_region(region, into).await?;
+            let response = self.placement.calls().merge_region(region, into).await?;
             if response.refusal.is_empty() {
                 break;
             }
             if !response.is_passing || attempts == CHANGE_ATTEMPTS {
                 // A call whose response was lost is retried, so the first attempt may have merged
                 // the region already.
-                let found = self.placement.region_by_id(into).await?.filter(covers_source);
+                let found = self.placement.calls().region_by_id(into).await?.filter(covers_source);
                 return found.ok_or_else(|| not_merged(region, into, &response.refusal));
             }
             attempts += 1;
@@ -67,8 +67,8 @@ impl AdminClient {
         }
         loop {
             // Fetch the progress first, so that the region lookup reflects a merge that has ended.
-            let progress = self.placement.merge_progress(region).await?;
-            let found = self.placement.region_by_id(into).await?;
+            let progress = self.placement.calls().merge_progress(region).await?;
+            let found = self.placement.calls().region_by_id(into).await?;
             match (progress.state(), found) {
                 (MergeState::Done, Some(found)) => return Ok(found),
                 (_, Some(found)) if covers_source(&found) => return Ok(found),

@@ -210,7 +210,7 @@ impl AdminClient {
     ) -> Result<Vec<(RegionId, ReplicaChanges)>, ClientError> {
         let deadline = Instant::now() + SCATTER_PLAN_TIMEOUT;
         loop {
-            let plan = self.placement.plan_scatter(regions, reset).await?;
+            let plan = self.placement.calls().plan_scatter(regions, reset).await?;
             let waits_for = plan.unsettled.first().copied().map(RegionId);
             if plan.refusal.is_empty() && waits_for.is_none() {
                 return plan.changes.into_iter().map(read).collect();
@@ -256,7 +256,8 @@ impl AdminClient {
         let most = if wanted.is_some() { MAX_RESUME_ATTEMPTS } else { CHANGE_ATTEMPTS };
         let mut attempts = 1;
         loop {
-            let response = self.placement.change_replicas(region, changes, ticket, wanted).await?;
+            let response =
+                self.placement.calls().change_replicas(region, changes, ticket, wanted).await?;
             if response.refusal.is_empty() {
                 *stage = Stage::Begun;
                 return Ok(response);
@@ -275,7 +276,7 @@ impl AdminClient {
     /// Waits for the end of a change. Returns false if placement does not know of it.
     async fn wait_for_operator(&self, region: RegionId, ticket: u64) -> Result<bool, ClientError> {
         loop {
-            let mut found = self.placement.operators(Some(region), ticket).await?.operators;
+            let mut found = self.placement.calls().operators(Some(region), ticket).await?.operators;
             let Some(operator) = found.pop() else { return Ok(false) };
             match operator.state() {
                 OperatorState::Done => return Ok(true),

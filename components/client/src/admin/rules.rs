@@ -11,7 +11,7 @@ use crate::error::ClientError;
 #[doc(hidden)]
 impl AdminClient {
     /// Sets labels of a store. See
-    /// [`PlacementClient::set_store_labels`](crate::PlacementClient::set_store_labels).
+    /// [`PlacementCalls::set_store_labels`](crate::placement::PlacementCalls::set_store_labels).
     ///
     /// # Errors
     /// `Refused` with the reason, if nothing was changed.
@@ -21,12 +21,12 @@ impl AdminClient {
         labels: Vec<metapb::StoreLabel>,
         reset: bool,
     ) -> Result<(), ClientError> {
-        let response = self.placement.set_store_labels(store, labels, reset).await?;
+        let response = self.placement.calls().set_store_labels(store, labels, reset).await?;
         accepted(format!("store {store} was not changed"), response.refusal)
     }
 
     /// Adds a rule for replicas, or replaces the rule with the same name. See
-    /// [`PlacementClient::set_rule`](crate::PlacementClient::set_rule).
+    /// [`PlacementCalls::set_rule`](crate::placement::PlacementCalls::set_rule).
     ///
     /// # Errors
     /// `Refused` with the reason, if the rule is invalid or cannot be met.
@@ -36,7 +36,7 @@ impl AdminClient {
         location: Vec<String>,
     ) -> Result<(), ClientError> {
         let what = format!("the rule `{}` was not set", rule.name);
-        accepted(what, self.placement.set_rule(rule, location).await?.refusal)
+        accepted(what, self.placement.calls().set_rule(rule, location).await?.refusal)
     }
 
     /// Removes a rule for replicas.
@@ -45,7 +45,7 @@ impl AdminClient {
     /// `Refused` if there is none of this name.
     pub async fn remove_rule(&self, name: &str) -> Result<(), ClientError> {
         let what = format!("the rule `{name}` was not removed");
-        accepted(what, self.placement.remove_rule(name).await?.refusal)
+        accepted(what, self.placement.calls().remove_rule(name).await?.refusal)
     }
 }
 

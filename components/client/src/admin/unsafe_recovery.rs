@@ -137,7 +137,7 @@ impl AdminClient {
         &self,
         lost: &[StoreId],
     ) -> Result<(UnsafeRecoveryPlan, Vec<Replica>), ClientError> {
-        let states = self.placement.store_states().await?;
+        let states = self.placement.calls().store_states().await?;
         let mut left: Vec<&metapb::Store> = Vec::new();
         for state in &states {
             let Some(store) = &state.store else { continue };
@@ -182,7 +182,7 @@ impl AdminClient {
             return Err(ClientError::NoStore { store });
         }
         for &store in with_peers.difference(listed).filter(|id| !lost.contains(id)) {
-            match self.placement.get_store(store).await {
+            match self.placement.calls().get_store(store).await {
                 // It was pruned from the list.
                 Ok((found, _)) if found.state() == StoreState::Tombstone => {}
                 Ok(_)
@@ -258,7 +258,7 @@ impl AdminClient {
     pub async fn remove_failed_stores(&self, lost: &[StoreId]) -> Result<(), ClientError> {
         let until = Instant::now() + REMOVE_STORES_TIMEOUT;
         loop {
-            match self.placement.remove_stores(lost).await {
+            match self.placement.calls().remove_stores(lost).await {
                 Err(ClientError::PlacementRefused { kind: ErrorType::DuplicatedEntry, .. })
                     if Instant::now() < until =>
                 {

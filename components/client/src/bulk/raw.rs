@@ -272,7 +272,7 @@ impl BulkClient {
     }
 
     async fn stores(&self) -> Result<Vec<StoreId>, BulkError> {
-        let stores = self.placement().get_stores(true).await?;
+        let stores = self.placement().calls().get_stores(true).await?;
         Ok(stores.into_iter().map(|store| StoreId(store.id)).collect())
     }
 }

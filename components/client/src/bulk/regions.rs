@@ -44,7 +44,7 @@ impl BulkClient {
         limit: u32,
     ) -> Result<Vec<KeyRange>, BulkError> {
         let (stored, limit) = (space.stored_range(&range), limit.clamp(1, MAX_PARTS));
-        let regions = self.placement().scan_regions(&stored, limit).await?;
+        let regions = self.placement().calls().scan_regions(&stored, limit).await?;
         let (mut parts, mut start) = (Vec::new(), range.start().clone());
         let mut reaches_end = false;
         for found in &regions {
@@ -133,12 +133,12 @@ impl BulkClient {
         let stored = |(space, range): (Space, KeyRange)| bounds(&space.stored_range(&range));
         let ranges: Vec<_> = ranges.into_iter().map(stored).collect();
         let (placement, id) = (self.placement().clone(), rand::random());
-        placement.hold_merges(id, ranges.clone()).await?;
+        placement.calls().hold_merges(id, ranges.clone()).await?;
         let _renewal = Renewal::spawn(move |is_dropped| {
             let (placement, ranges) =
                 (placement.clone(), if is_dropped { Vec::new() } else { ranges.clone() });
             async move {
-                if let Err(error) = placement.hold_merges(id, ranges).await {
+                if let Err(error) = placement.calls().hold_merges(id, ranges).await {
                     tracing::debug!(%error, "a hold on merges was not renewed or released");
                 }
             }

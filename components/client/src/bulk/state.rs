@@ -128,7 +128,7 @@ impl BulkClient {
     /// # Errors
     /// [`BulkError::TooOld`] below the safe point, where records are dropped.
     pub async fn bypasses(&self, since: Timestamp) -> Result<Vec<Bypass>, BulkError> {
-        let found = self.placement().bypasses(since.0).await?;
+        let found = self.placement().calls().bypasses(since.0).await?;
         if since.0 < found.safe_point {
             return Err(BulkError::TooOld { at: since, safe_point: Timestamp(found.safe_point) });
         }
@@ -147,7 +147,7 @@ impl BulkClient {
 
     /// The cluster's metadata as it is now.
     pub async fn metadata(&self) -> Result<Metadata, BulkError> {
-        Ok(Metadata(self.placement().metadata().await?))
+        Ok(Metadata(self.placement().calls().metadata().await?))
     }
 
     /// Creates the keyspaces of a backup with their ids, which are part of their keys. It may be repeated.
@@ -157,7 +157,7 @@ impl BulkClient {
     pub async fn restore_keyspaces(&self, metadata: &Metadata) -> Result<(), BulkError> {
         let part =
             bulkpb::Metadata { keyspaces: metadata.0.keyspaces.clone(), ..Default::default() };
-        self.placement().restore_metadata(part).await.map(drop).map_err(declined)
+        self.placement().calls().restore_metadata(part).await.map(drop).map_err(declined)
     }
 
     /// Sets the rules and settings of a backup. Returns one line for each item that this cluster
@@ -183,7 +183,8 @@ impl BulkClient {
         }
         let mut skipped = Vec::new();
         for part in parts {
-            skipped.extend(self.placement().restore_metadata(part).await.map_err(declined)?);
+            skipped
+                .extend(self.placement().calls().restore_metadata(part).await.map_err(declined)?);
         }
         Ok(skipped)
     }
@@ -194,12 +195,12 @@ impl BulkClient {
     /// # Errors
     /// [`BulkError::Declined`] for a timestamp that is more than a year ahead.
     pub async fn advance_clock(&self, past: Timestamp) -> Result<(), BulkError> {
-        self.placement().advance_clock(past.0).await.map(drop).map_err(declined)
+        self.placement().calls().advance_clock(past.0).await.map(drop).map_err(declined)
     }
 
     /// The current table of key ownership.
     pub async fn ownership(&self) -> Result<Ownership, BulkError> {
-        Ok(self.placement().ownership(false).await?.table.unwrap_or_default().into())
+        Ok(self.placement().calls().ownership(false).await?.table.unwrap_or_default().into())
     }
 
     /// Makes the keyspace `DEFAULT` claim its keys, as its first use does.
@@ -207,7 +208,7 @@ impl BulkClient {
     /// # Errors
     /// [`BulkError::Declined`] if plain keys lie in its range.
     pub async fn claim_default_keyspace(&self) -> Result<(), BulkError> {
-        let reason = self.placement().ownership(true).await?.refusal;
+        let reason = self.placement().calls().ownership(true).await?.refusal;
         if reason.is_empty() { Ok(()) } else { Err(BulkError::Declined { reason }) }
     }
 
@@ -246,7 +247,7 @@ impl BulkClient {
 
     async fn mark(&self, id: &str, step: MarkRestoreRequest) -> Result<(), BulkError> {
         let marked =
-            self.placement().mark_restore(MarkRestoreRequest { id: id.to_owned(), ..step });
+            self.placement().calls().mark_restore(MarkRestoreRequest { id: id.to_owned(), ..step });
         marked.await.map(drop).map_err(declined)
     }
 
@@ -254,12 +255,12 @@ impl BulkClient {
     /// credentials.
     pub async fn record_backup(&self, at: Timestamp, location: &str) -> Result<(), BulkError> {
         let backup = bulkpb::LastBackup { ts: at.0, location: location.to_owned() };
-        self.placement().record_backup(backup).await.map(drop).map_err(declined)
+        self.placement().calls().record_backup(backup).await.map(drop).map_err(declined)
     }
 
     /// The last backup and the unfinished restores. Unlike the other calls, it needs no admin role.
     pub async fn status(&self) -> Result<BackupStatus, BulkError> {
-        let status = self.placement().backup_status().await?;
+        let status = self.placement().calls().backup_status().await?;
         let backup = |last: bulkpb::LastBackup| LastBackup {
             at: Timestamp(last.ts),
             location: last.location,

@@ -177,7 +177,7 @@ impl ConnectionPool {
 
     async fn try_to_connect(&self, store: StoreId) -> Result<Arc<Connection>, SendError> {
         // Look the address up for every connection, because a store may have moved.
-        let described = match self.placement.locate_store(store).await {
+        let described = match self.placement.calls().locate_store(store).await {
             Ok(found) => found,
             // A region's peers may name a store before placement knows it.
             Err(

@@ -117,7 +117,7 @@ impl KvClient {
     /// [`ErrorKind::InvalidInput`] for a bad name, and those of any call of
     /// [`PlacementClient`](crate::PlacementClient). The call may be repeated.
     pub async fn create_keyspace(&self, name: &str) -> Result<(), ClientError> {
-        self.call_placement(self.placement().create_keyspace(name)).await
+        self.call_placement(self.placement().calls().create_keyspace(name)).await
     }
 
     /// A client that sees only the keys of a keyspace, as if they were all keys. It shares this
@@ -136,7 +136,7 @@ impl KvClient {
     /// [`ErrorKind::NotFound`] if there is no such keyspace, and [`ErrorKind::Refused`] if it is not
     /// enabled, or if the client's certificate is confined to other keys.
     pub async fn keyspace(&self, name: &str) -> Result<KvClient, ClientError> {
-        let found = self.call_placement(self.placement().load_keyspace(name)).await?;
+        let found = self.call_placement(self.placement().calls().load_keyspace(name)).await?;
         let found = found.ok_or_else(|| {
             ClientError::labelled(ErrorKind::NotFound, format!("there is no keyspace `{name}`"))
         })?;
@@ -171,11 +171,12 @@ impl KvClient {
         if self.keyspace.is_some() || !owned_keys.is_ok_and(|it| it.overlaps(range)) {
             return Ok(vec![range.clone()]);
         }
-        let keyspaces = match self.call_placement(self.placement().get_all_keyspaces()).await {
-            // A tenant may not list them. The stores check in any case.
-            Err(error) if error.kind() == ErrorKind::Refused => Vec::new(),
-            listed => listed?,
-        };
+        let keyspaces =
+            match self.call_placement(self.placement().calls().get_all_keyspaces()).await {
+                // A tenant may not list them. The stores check in any case.
+                Err(error) if error.kind() == ErrorKind::Refused => Vec::new(),
+                listed => listed?,
+            };
         let ids = keyspaces.iter().filter(|it| ownership::owns_range(it)).map(|it| it.id());
         let (mut gaps, mut start) = (Vec::new(), Bytes::new());
         for id in ids.chain([ETCD_KEYSPACE_ID]) {

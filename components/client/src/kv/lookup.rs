@@ -70,11 +70,11 @@ impl KvClient {
             At::Below if key.is_empty() => Bytes::from_static(&[0xff; ABOVE_ALL_KEYS_BYTES]),
             At::Key | At::Below => key.clone(),
         };
-        let mut found = self.shared.placement.region_by_key(asked.clone()).await?;
+        let mut found = self.shared.placement.calls().region_by_key(asked.clone()).await?;
         if matches!(at, At::Below)
             && found.as_ref().is_some_and(|found| *found.region.range.start() == asked)
         {
-            found = self.shared.placement.previous_region(asked.clone()).await?;
+            found = self.shared.placement.calls().previous_region(asked.clone()).await?;
         }
         let route = self.cache_route(found, &asked)?;
         let is_wanted = match at {
@@ -105,6 +105,7 @@ impl KvClient {
         let stores = route.region.peers.iter().map(|peer| peer.store);
         self.shared
             .placement
+            .calls()
             .prefetch_stores(stores.filter(|id| !self.shared.local.contains_key(id)));
         self.shared.cache.insert(route)
     }
@@ -119,7 +120,7 @@ impl KvClient {
         let (client, route) = (self.clone(), Arc::clone(route));
         tokio::spawn(metrics::scoped(async move {
             let key = route.region.range.start();
-            let found = client.shared.placement.region_by_key(key.clone()).await;
+            let found = client.shared.placement.calls().region_by_key(key.clone()).await;
             if !matches!(found, Err(ClientError::PlacementUnreachable { .. })) {
                 // Remove the old route first, because a region has an older epoch after an unsafe
                 // recovery.

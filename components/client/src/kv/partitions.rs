@@ -104,7 +104,7 @@ impl KvClient {
                 let stored = KeyRange::new(key.clone(), Some(end));
                 // A bound can be above every key that can be stored.
                 let stored = stored.unwrap_or_else(|_| KeyRange::from(key.clone()));
-                let regions = self.placement().scan_regions(&stored, REGIONS_PER_REQUEST);
+                let regions = self.placement().calls().scan_regions(&stored, REGIONS_PER_REQUEST);
                 listed = self.call_placement(regions).await?.into_iter().peekable();
             }
             // A region between two boundaries of raw keys may hold none of this request's keys.
@@ -138,7 +138,8 @@ impl KvClient {
         if let Some(replica) = known.get(&store) {
             return Ok(replica.clone());
         }
-        let address = self.call_placement(self.placement().locate_store(store)).await?.address;
+        let address =
+            self.call_placement(self.placement().calls().locate_store(store)).await?.address;
         let replica = Replica { store, address, is_local: self.shared.local.contains_key(&store) };
         Ok(known.entry(store).or_insert(replica).clone())
     }

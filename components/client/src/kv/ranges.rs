@@ -22,14 +22,17 @@ impl KvClient {
     ///
     /// # Errors
     /// [`ErrorKind::InvalidInput`] if the keys around this one are transactional, and lie in another region. Also
-    /// those of [`PlacementClient::region_by_key`](crate::PlacementClient::region_by_key).
+    /// those of any call of [`PlacementClient`](crate::PlacementClient).
     pub async fn region_by_key(
         &self,
         key: impl AsRef<[u8]>,
     ) -> Result<Option<RegionInfo>, ClientError> {
         let key = owned(key);
-        let found =
-            self.placement().region_by_key(self.stored_key(Form::Raw, &key).into_owned()).await?;
+        let found = self
+            .placement()
+            .calls()
+            .region_by_key(self.stored_key(Form::Raw, &key).into_owned())
+            .await?;
         if found.as_ref().is_some_and(|it| !it.region.contains(&encode(&key))) {
             self.check_raw_key(&key).await?;
         }

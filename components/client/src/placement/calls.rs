@@ -30,7 +30,7 @@ use esker_rpc::proto::pdpb::{self, *};
 use esker_rpc::server::MAX_MESSAGE_BYTES;
 use tokio::time::{Instant, timeout_at};
 
-use super::{CALL_DEADLINE, HasHeader, PlacementClient};
+use super::{CALL_DEADLINE, HasHeader, PlacementCalls, PlacementClient};
 use crate::error::ClientError;
 
 /// A region as its leader reported it last. A leader reports at once when the region changes, and
@@ -129,7 +129,8 @@ impl PlacementClient {
     /// retry may leave ids unused.
     pub async fn alloc_id(&self, count: u32) -> Result<Range<u64>, ClientError> {
         let count = count.max(1);
-        let response = call!(self, PdClient::alloc_id, AllocIdRequest { count: count }).await?;
+        let response =
+            call!(self.calls, PdClient::alloc_id, AllocIdRequest { count: count }).await?;
         let end = response.id + 1;
         let first = end.checked_sub(u64::from(count)).filter(|first| *first > 0);
         let problem = "ids from before the first";
@@ -151,14 +152,11 @@ impl PlacementClient {
                 return Ok(last);
             }
         }
-        self.shared.timestamps.get(count).await
+        self.calls.shared.timestamps.get(count).await
     }
 }
 
-// For Esker's own crates.
-#[doc(hidden)]
-#[deprecated = "moving"]
-impl PlacementClient {
+impl PlacementCalls {
     /// All members and the one that leads. [`AdminClient::members`](crate::AdminClient::members)
     /// also asks each for its state.
     pub async fn get_members(&self) -> Result<GetMembersResponse, ClientError> {
@@ -369,7 +367,7 @@ impl PlacementClient {
     /// # async fn example(placement: PlacementClient) -> Result<(), ClientError> {
     /// // No replica moves for balance in the next ten minutes.
     /// let pause = PauseSchedulers { name: "balance-region".into(), for_ms: 600_000 };
-    /// let response = placement.configure_scheduling(Some(Change::Pause(pause))).await?;
+    /// let response = placement.calls().configure_scheduling(Some(Change::Pause(pause))).await?;
     /// assert_eq!(response.refusal, "");
     /// # Ok(())
     /// # }

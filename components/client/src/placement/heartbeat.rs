@@ -24,7 +24,7 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use super::leader::Current;
 use super::route::Route;
-use super::{AttemptError, MAX_RETRY_DELAY, MIN_RETRY_DELAY, PlacementClient, Shared};
+use super::{AttemptError, MAX_RETRY_DELAY, MIN_RETRY_DELAY, PlacementCalls, Shared};
 use crate::error::ClientError;
 
 /// How long a leader may be silent before the other members are asked which one leads.
@@ -44,9 +44,7 @@ const MAX_WAITING_STEPS: usize = 1024;
 /// The most heartbeats that may wait to be sent on one connection.
 const MAX_QUEUED_HEARTBEATS: usize = 64;
 
-#[doc(hidden)]
-#[deprecated = "moving"]
-impl PlacementClient {
+impl PlacementCalls {
     /// For stores. Sends heartbeats to the current leader, with their headers filled in, and
     /// returns the scheduling commands that come back. While no leader is reachable, heartbeats
     /// wait in the caller's channel. A heartbeat in flight when a connection breaks is not resent,

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use tokio::task::{AbortHandle, JoinHandle};
 use tokio::time::timeout;
 
-use super::PlacementClient;
+use super::PlacementCalls;
 use crate::error::ClientError;
 
 /// How long a connection attempt waits for placement, if the store is in the cache.
@@ -27,9 +27,7 @@ pub(super) struct Cached {
     fetch: Option<AbortHandle>,
 }
 
-#[doc(hidden)]
-#[deprecated = "moving"]
-impl PlacementClient {
+impl PlacementCalls {
     /// A store as placement describes it, or the cached description if placement does not respond
     /// soon. A cached address may belong to another store by now.
     ///

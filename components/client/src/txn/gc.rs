@@ -52,13 +52,15 @@ impl TxnClient {
                 format!("that is in the future; choose one up to {}", now.0),
             ));
         }
-        let state = placement.gc_state().await?;
+        let state = placement.calls().gc_state().await?;
         let (mut point, mut held_by) = (safe_point, None);
         if safe_point.0 > state.txn_safe_point {
-            (point, held_by) = match placement.advance_txn_safe_point(safe_point).await {
+            (point, held_by) = match placement.calls().advance_txn_safe_point(safe_point).await {
                 Ok(moved) => moved,
                 // Automatic collection or another caller may have passed it meanwhile.
-                Err(_) if placement.gc_state().await?.txn_safe_point >= point.0 => (point, None),
+                Err(_) if placement.calls().gc_state().await?.txn_safe_point >= point.0 => {
+                    (point, None)
+                }
                 Err(error) => return Err(error),
             };
         }
@@ -67,10 +69,10 @@ impl TxnClient {
             Collected { previous, safe_point: previous, held_by, locks: Resolved::default() };
         if point > previous {
             done.locks = self.resolve_locks(point).await?;
-            done.safe_point = match placement.advance_gc_safe_point(point).await {
+            done.safe_point = match placement.calls().advance_gc_safe_point(point).await {
                 Ok(moved) => moved,
                 Err(error) => {
-                    let passed = Timestamp(placement.gc_state().await?.gc_safe_point);
+                    let passed = Timestamp(placement.calls().gc_state().await?.gc_safe_point);
                     if passed < point {
                         return Err(error);
                     }
@@ -78,7 +80,7 @@ impl TxnClient {
                 }
             };
             let published = async {
-                while placement.gc_safe_point().await.is_ok_and(|known| known < point.0) {
+                while placement.calls().gc_safe_point().await.is_ok_and(|known| known < point.0) {
                     sleep(PUBLICATION_POLL).await;
                 }
             };

@@ -29,6 +29,6 @@ impl TxnClient {
         key: impl AsRef<[u8]>,
     ) -> Result<Option<RegionInfo>, ClientError> {
         let stored = self.kv.stored_key(Form::Transactional, &owned(key)).into_owned();
-        self.kv.placement().region_by_key(stored).await
+        self.kv.placement().calls().region_by_key(stored).await
     }
 }

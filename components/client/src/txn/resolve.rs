@@ -277,7 +277,8 @@ impl TxnClient {
 
     /// The timestamp below which versions may have been collected.
     pub(super) async fn gc_safe_point(&self) -> Result<Timestamp, ClientError> {
-        let state = self.kv.call_placement(Box::pin(self.kv.placement().gc_state())).await?;
+        let state =
+            self.kv.call_placement(Box::pin(self.kv.placement().calls().gc_state())).await?;
         Ok(Timestamp(state.gc_safe_point))
     }
 

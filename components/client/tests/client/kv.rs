@@ -320,7 +320,7 @@ async fn prefetched(cluster: &Cluster) {
     })
     .await;
     // It takes its turn behind them on the same connection.
-    cluster.client.placement().region_by_key("a".into()).await.expect("placement responds");
+    cluster.client.placement().calls().region_by_key("a".into()).await.expect("placement responds");
 }
 
 #[tokio::test]
@@ -372,17 +372,20 @@ async fn a_cached_address_is_given_up_when_placement_names_another() {
 async fn an_address_is_fetched_again_after_a_runtime_has_ended_during_its_fetch() {
     let cluster = Cluster::start().await;
     let (placement, store) = (cluster.client.placement(), StoreId(2));
-    placement.locate_store(store).await.expect("the store");
+    placement.calls().locate_store(store).await.expect("the store");
     let ended = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     {
         let _entered = ended.enter();
-        assert!(placement.locate_store(store).now_or_never().is_none(), "the fetch has begun");
+        assert!(
+            placement.calls().locate_store(store).now_or_never().is_none(),
+            "the fetch has begun"
+        );
     }
     ended.shutdown_background();
     let moved = closed_address().await;
     cluster.world.set_address(2, moved.clone());
     soon("the new address is found", async {
-        while placement.locate_store(store).await.expect("the store").address != moved {
+        while placement.calls().locate_store(store).await.expect("the store").address != moved {
             tokio::task::yield_now().await;
         }
     })

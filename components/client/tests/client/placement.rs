@@ -404,7 +404,7 @@ async fn the_members_are_read_from_the_leader_although_a_deposed_one_responds() 
     let placement = Placement::start(&World::new(1), 3).await;
     let client = placement.connect().await;
     placement.elect(1);
-    client.get_members().await.expect("the members");
+    client.calls().get_members().await.expect("the members");
     assert_eq!(client.leader_address(), placement.endpoint(1));
 }
 
@@ -412,7 +412,7 @@ async fn the_members_are_read_from_the_leader_although_a_deposed_one_responds() 
 async fn a_refusal_keeps_its_kind_and_is_not_retried() {
     let placement = Placement::start(&World::new(1), 1).await;
     let client = placement.connect().await;
-    let refused = client.bootstrap(Store::default(), &report(1).region).await;
+    let refused = client.calls().bootstrap(Store::default(), &report(1).region).await;
     match refused.expect_err("refused") {
         ClientError::PlacementRefused { kind, message, .. } => {
             assert_eq!(kind, ErrorType::AlreadyBootstrapped);
@@ -420,7 +420,7 @@ async fn a_refusal_keeps_its_kind_and_is_not_retried() {
         }
         other => panic!("{other}"),
     }
-    let missing = client.is_bootstrapped().await.expect_err("not served by the fake");
+    let missing = client.calls().is_bootstrapped().await.expect_err("not served by the fake");
     assert!(matches!(missing, ClientError::PlacementRefused { .. }), "{missing}");
 }
 
@@ -453,7 +453,7 @@ async fn heartbeats_go_on_to_the_next_leader_and_bring_back_its_steps() {
     let client = placement.connect().await;
     let (heartbeats, outgoing) = mpsc::channel(8);
     let (opened, mut opens) = mpsc::unbounded_channel();
-    let mut steps = client.region_heartbeats(outgoing, move || {
+    let mut steps = client.calls().region_heartbeats(outgoing, move || {
         let _ = opened.send(());
     });
     heartbeats.send(report(7)).await.expect("open");
@@ -487,17 +487,19 @@ async fn regions_are_found_by_key_by_what_is_before_and_in_order() {
     world.split("p", 3);
     let placement = Placement::start(&world, 1).await;
     let client = placement.connect().await;
-    let found = client.region_by_key(Bytes::from("h")).await.expect("answered").expect("found");
+    let found =
+        client.calls().region_by_key(Bytes::from("h")).await.expect("answered").expect("found");
     assert_eq!(found.region.range.start(), "g");
     assert_eq!(found.leader.map(|leader| leader.store.0), Some(2));
-    let before = client.previous_region(Bytes::from("h")).await.expect("answered").expect("found");
+    let before =
+        client.calls().previous_region(Bytes::from("h")).await.expect("answered").expect("found");
     assert_eq!(before.region.range.end(), Some(&Bytes::from("g")));
-    assert_eq!(client.previous_region(Bytes::from("a")).await.expect("answered"), None);
-    let all = client.scan_regions(&KeyRange::all(), 0).await.expect("answered");
+    assert_eq!(client.calls().previous_region(Bytes::from("a")).await.expect("answered"), None);
+    let all = client.calls().scan_regions(&KeyRange::all(), 0).await.expect("answered");
     let starts: Vec<Bytes> =
         all.into_iter().map(|info| info.region.range.start().clone()).collect();
     assert_eq!(starts, ["", "g", "p"]);
-    let missing = client.get_store(StoreId(9)).await.expect_err("no such store");
+    let missing = client.calls().get_store(StoreId(9)).await.expect_err("no such store");
     assert!(matches!(missing, ClientError::NoStore { store: StoreId(9) }), "{missing}");
 }
 
@@ -567,7 +569,7 @@ async fn calls_and_streams_fail_over_from_a_frozen_leader() {
     let client = placement.connect().await;
     let (heartbeats, outgoing) = mpsc::channel(8);
     let (opened, mut opens) = mpsc::unbounded_channel();
-    let _steps = client.region_heartbeats(outgoing, move || {
+    let _steps = client.calls().region_heartbeats(outgoing, move || {
         let _ = opened.send(());
     });
     heartbeats.send(report(7)).await.expect("open");
@@ -614,7 +616,7 @@ async fn a_heartbeat_stream_ends_with_its_caller_although_no_member_responds() {
     relay.hang();
     let (_heartbeats, outgoing) = mpsc::channel(8);
     let (opened, mut opens) = mpsc::unbounded_channel();
-    let steps = client.region_heartbeats(outgoing, move || {
+    let steps = client.calls().region_heartbeats(outgoing, move || {
         let _ = opened.send(());
     });
     // The stream's task begins its call.
@@ -645,7 +647,7 @@ async fn a_leader_that_was_silent_for_a_moment_keeps_its_clients() {
     let client = placement.connect().await;
     let (heartbeats, outgoing) = mpsc::channel(8);
     let (opened, mut opens) = mpsc::unbounded_channel();
-    let mut steps = client.region_heartbeats(outgoing, move || {
+    let mut steps = client.calls().region_heartbeats(outgoing, move || {
         let _ = opened.send(());
     });
     heartbeats.send(report(7)).await.expect("open");
@@ -714,7 +716,7 @@ async fn a_connection_that_is_dead_at_one_end_is_replaced() {
     let client = PlacementClient::connect(vec![relay.address.to_string()]).await.expect("a leader");
     let (heartbeats, outgoing) = mpsc::channel(8);
     let (opened, mut opens) = mpsc::unbounded_channel();
-    let _steps = client.region_heartbeats(outgoing, move || {
+    let _steps = client.calls().region_heartbeats(outgoing, move || {
         let _ = opened.send(());
     });
     heartbeats.send(report(7)).await.expect("open");

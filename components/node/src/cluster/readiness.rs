@@ -59,7 +59,7 @@ async fn missing(
 ) -> Result<Option<String>, Error> {
     // Until a region has reported, placement lists it as the previous placement leader persisted
     // it, which may be outdated.
-    let is_current = placement.check_region_map().await?.holes.is_empty();
+    let is_current = placement.calls().check_region_map().await?.holes.is_empty();
     let regions = AdminClient::new(placement.clone()).regions().await?;
     if regions.len() < FIRST_REGIONS {
         return Ok(Some(format!("{} of {FIRST_REGIONS} regions are there", regions.len())));
@@ -77,9 +77,9 @@ async fn missing(
         return Ok(Some("the region above all keys is not there yet".to_owned()));
     }
     let mut replicas = None;
-    if goal == Goal::Replicated && is_default(&placement.rules(false).await?) {
+    if goal == Goal::Replicated && is_default(&placement.calls().rules(false).await?) {
         // A store that was drained since the start takes no replicas.
-        let members = placement.get_stores(true).await?;
+        let members = placement.calls().get_stores(true).await?;
         let usable = members.iter().filter(|store| stores.contains(&StoreId(store.id))).count();
         replicas = Some(REPLICAS.min(usable));
     }

@@ -32,7 +32,7 @@ pub(super) async fn begin(
     tokio::spawn(metrics::scoped(async move {
         loop {
             let are_reports_fresh = Instant::now() >= reported_at;
-            let stores = placement.store_states().await;
+            let stores = placement.calls().store_states().await;
             if stores.is_ok_and(|stores| has_caught_up(&stores, store, are_reports_fresh)) {
                 return health.set_catching_up(false).await;
             }

@@ -68,7 +68,7 @@ impl ClusterDirectory {
         }
         let began = Instant::now();
         *refreshed = Some((began, false));
-        let stores = self.placement()?.get_stores(false).await.map_err(unavailable)?;
+        let stores = self.placement()?.calls().get_stores(false).await.map_err(unavailable)?;
         *self.addresses.lock() =
             stores.into_iter().map(|store| (store.id, store.address)).collect();
         *refreshed = Some((began, true));
@@ -86,7 +86,8 @@ impl ClusterDirectory {
 impl Directory for ClusterDirectory {
     fn keyspace_id<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Option<u32>, Status>> {
         Box::pin(async move {
-            let loaded = timeout(LOOKUP_TIMEOUT, self.placement()?.load_keyspace(name)).await;
+            let loaded =
+                timeout(LOOKUP_TIMEOUT, self.placement()?.calls().load_keyspace(name)).await;
             match loaded.map_err(unavailable)? {
                 Ok(keyspace) => Ok(keyspace.map(|keyspace| keyspace.id.unwrap_or(0))),
                 Err(ClientError::PlacementRefused { kind: ErrorType::EntryNotFound, .. }) => {

@@ -47,7 +47,7 @@ impl ClientLink {
     /// before it is open and knows its id here.
     async fn local_store(&self, client: &TxnClient, id: StoreId) -> Option<&Arc<dyn StoreService>> {
         let (address, store) = self.local.as_ref()?;
-        let (registered, _) = client.kv().placement().get_store(id).await.ok()?;
+        let (registered, _) = client.kv().placement().calls().get_store(id).await.ok()?;
         (registered.address == *address).then_some(store)
     }
 

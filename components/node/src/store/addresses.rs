@@ -21,7 +21,7 @@ impl AddressResolver for PlacementAddresses {
 
     fn address(&self, store: u64) -> BoxFuture<'_, Result<String, String>> {
         Box::pin(async move {
-            let located = self.0.locate_store(StoreId(store)).await;
+            let located = self.0.calls().locate_store(StoreId(store)).await;
             located.map(|store| store.address).map_err(|error| error.to_string())
         })
     }

@@ -105,7 +105,7 @@ pub async fn register(
     let descriptor = describe(durable_state);
     first_regions(data, placement, &descriptor, &engines).await?;
     // Placement learns of the store before the store sends messages, so that the others find it.
-    placement.put_store(descriptor.clone()).await?;
+    placement.calls().put_store(descriptor.clone()).await?;
     Ok(RegisteredStore { ident, engines, descriptor })
 }
 
@@ -139,7 +139,7 @@ async fn identify(
         }
         return Ok(Identity { ident, is_new: false, replaces: None });
     }
-    let stores = placement.get_stores(true).await?;
+    let stores = placement.calls().get_stores(true).await?;
     let replaces = stores.iter().find(|store| store.address == address).map(|store| store.id);
     if let Some(store) = replaces
         && !replace
@@ -153,7 +153,7 @@ async fn identify(
     }
     let store_id = placement.alloc_id(1).await?.start;
     let ident = Ident { cluster_id, store_id };
-    if !placement.is_bootstrapped().await? {
+    if !placement.calls().is_bootstrapped().await? {
         let ids = placement.alloc_id(4).await?;
         let region = |first_id: u64, range| Region {
             id: RegionId(first_id),
@@ -187,7 +187,7 @@ async fn check_durable_state(
     placement: &PlacementClient,
     ident: Ident,
 ) -> Result<(), Error> {
-    let stores = placement.get_stores(true).await?;
+    let stores = placement.calls().get_stores(true).await?;
     let known = stores.into_iter().find(|store| store.id == ident.store_id);
     // A store that was removed learns that when it registers.
     let Some(known) = known.and_then(|known| known.esker_memory) else { return Ok(()) };
@@ -226,7 +226,7 @@ async fn replace_store(
         "waiting until the lost store has been silent for long enough to be replaced"
     );
     loop {
-        match placement.replace_store(descriptor.clone()).await {
+        match placement.calls().replace_store(descriptor.clone()).await {
             Err(ClientError::PlacementRefused { kind: ErrorType::DuplicatedEntry, .. })
                 if began.elapsed() < REPLACE_TIMEOUT =>
             {
@@ -272,12 +272,12 @@ async fn first_regions(
     // Register one region for the whole key space. Placement learns of the split from the regions'
     // heartbeats.
     let whole = Region { range: KeyRange::all(), ..first.clone() };
-    match placement.bootstrap(store.clone(), &whole).await {
+    match placement.calls().bootstrap(store.clone(), &whole).await {
         Ok(()) => {}
         Err(ClientError::PlacementRefused { kind: ErrorType::AlreadyBootstrapped, .. }) => {
             // If placement knows this store, an earlier attempt of this store did the bootstrap,
             // because nothing else registers it this early. Otherwise another store was faster.
-            let known = placement.get_stores(false).await?;
+            let known = placement.calls().get_stores(false).await?;
             if !known.iter().any(|other| other.id == store.id) {
                 return Ok(data.remove_record(FILE)?);
             }
@@ -371,7 +371,7 @@ mod tests {
 
         // The store is registered, and one of two regions is on disk.
         let whole = Region { range: KeyRange::all(), ..regions[0].clone() };
-        placement.bootstrap(first.store.clone(), &whole).await.expect("nobody was faster");
+        placement.calls().bootstrap(first.store.clone(), &whole).await.expect("nobody was faster");
         bootstrap_region(
             &first.engines.kv,
             &first.engines.log,

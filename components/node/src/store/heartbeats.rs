@@ -62,7 +62,7 @@ pub async fn run(
     let (reporter, reconnected) = (store.clone(), Arc::clone(&due));
     // A new placement leader knows no regions, and considers no store alive until its first
     // heartbeat.
-    let mut commands = placement.region_heartbeats(stream, move || {
+    let mut commands = placement.calls().region_heartbeats(stream, move || {
         reporter.report_all();
         reconnected.notify_one();
     });
@@ -98,7 +98,7 @@ pub async fn run(
                     tokio::spawn(metrics::scoped(async move {
                         // A failure is harmless, because the regions' own heartbeats report the
                         // split a little later.
-                        if let Err(error) = placement.report_batch_split(&regions).await
+                        if let Err(error) = placement.calls().report_batch_split(&regions).await
                             && let Some(times) = failures.splits.lock().failed(Instant::now())
                         {
                             tracing::info!(times, %error, "a split could not be reported");
@@ -138,7 +138,7 @@ pub async fn run(
                 // and may have to hold an election while placement is down.
                 let regions = store.delegates().descriptors();
                 let peers = regions.iter().flat_map(|region| &region.peers);
-                placement.prefetch_stores(peers.map(|peer| peer.store));
+                placement.calls().prefetch_stores(peers.map(|peer| peer.store));
                 while tasks.try_join_next().is_some() {}
                 let (failures, left) = (Arc::clone(&failures), Arc::clone(&left));
                 let descriptor = descriptor.clone();
@@ -161,7 +161,7 @@ async fn send_store_heartbeat(
     let is_empty = stats.region_count == 0;
     let clock = storage.store().clock();
     let asked = clock.now();
-    let response = placement.store_heartbeat(stats).await;
+    let response = placement.calls().store_heartbeat(stats).await;
     if let Ok(response) = &response {
         storage.store().set_lease_reads(response.esker_lease_reads);
         // A leader of release 0.2.0 sends no time, so each store uses its own clock.
@@ -179,7 +179,7 @@ async fn send_store_heartbeat(
     // registration.
     if let Err(ClientError::PlacementRefused { kind: ErrorType::EntryNotFound, .. }) = response {
         tracing::warn!("placement does not know this store, which registers again");
-        match placement.put_store(descriptor).await {
+        match placement.calls().put_store(descriptor).await {
             Ok(()) => response = Ok(()),
             // For example, placement may have brought back the store that this one replaced. An
             // operator must then remove that store again.

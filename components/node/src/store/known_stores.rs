@@ -32,7 +32,7 @@ pub trait StoreList: Send + Sync + 'static {
 impl StoreList for PlacementClient {
     fn stores(&self) -> BoxFuture<'static, Result<Vec<Store>, ClientError>> {
         let client = self.clone();
-        Box::pin(async move { client.get_stores(true).await })
+        Box::pin(async move { client.calls().get_stores(true).await })
     }
 }
 

@@ -33,16 +33,16 @@ fn request_future<'a, T, E: ToString>(
 impl Cluster for ClusterLink {
     fn split_ids(&self, region: Region, count: u32) -> ClusterFuture<'_, Vec<NewRegion>> {
         request_future(async move {
-            self.0.placement().ask_batch_split(&region, count, SplitReason::Admin).await
+            self.0.placement().calls().ask_batch_split(&region, count, SplitReason::Admin).await
         })
     }
 
     fn locate(&self, key: bytes::Bytes, below: bool) -> ClusterFuture<'_, (Region, StoreId)> {
         Box::pin(async move {
             let placement = self.0.placement();
-            let mut found = request_future(placement.region_by_key(key.clone())).await?;
+            let mut found = request_future(placement.calls().region_by_key(key.clone())).await?;
             if below && found.as_ref().is_some_and(|found| *found.region.range.start() == key) {
-                found = request_future(placement.previous_region(key)).await?;
+                found = request_future(placement.calls().previous_region(key)).await?;
             }
             let led = found.and_then(|found| Some((found.region, found.leader?.store)));
             led.ok_or_else(|| "placement knows no leader for the key".to_owned())
@@ -61,18 +61,18 @@ impl Cluster for ClusterLink {
     }
 
     fn safe_point(&self) -> ClusterFuture<'_, Timestamp> {
-        request_future(async { self.0.placement().gc_safe_point().await.map(Timestamp) })
+        request_future(async { self.0.placement().calls().gc_safe_point().await.map(Timestamp) })
     }
 
     fn request_safe_point(&self, safe_point: Timestamp) -> ClusterFuture<'_, ()> {
         request_future(async move {
-            self.0.placement().update_gc_safe_point(safe_point.0).await.map(drop)
+            self.0.placement().calls().update_gc_safe_point(safe_point.0).await.map(drop)
         })
     }
 
     fn stores(&self) -> ClusterFuture<'_, Vec<StoreId>> {
         request_future(async {
-            let stores = self.0.placement().get_stores(true).await;
+            let stores = self.0.placement().calls().get_stores(true).await;
             stores.map(|stores| stores.iter().map(|store| StoreId(store.id)).collect())
         })
     }
@@ -87,17 +87,17 @@ impl Cluster for ClusterLink {
     }
 
     fn ownership(&self, claims_default: bool) -> ClusterFuture<'_, GetOwnershipResponse> {
-        request_future(self.0.placement().ownership(claims_default))
+        request_future(self.0.placement().calls().ownership(claims_default))
     }
 
     fn record_bypass(&self, bypass: Bypass) -> ClusterFuture<'_, ()> {
-        request_future(self.0.placement().record_bypass(bypass))
+        request_future(self.0.placement().calls().record_bypass(bypass))
     }
 
     fn bypasses(&self, since: Timestamp) -> ClusterFuture<'_, Vec<Bypass>> {
-        request_future(
-            async move { self.0.placement().bypasses(since.0).await.map(|it| it.bypasses) },
-        )
+        request_future(async move {
+            self.0.placement().calls().bypasses(since.0).await.map(|it| it.bypasses)
+        })
     }
 
     fn call_store(&self, store: StoreId, request: Request) -> ClusterFuture<'_, Reply> {

@@ -153,7 +153,7 @@ async fn try_remove(
     store: StoreId,
     in_doubt: &mut bool,
 ) -> Result<(), Obstacle> {
-    let stores = admin.placement().get_stores(true).await?;
+    let stores = admin.placement().calls().get_stores(true).await?;
     match stores.iter().find(|known| known.id == store.0).map(|known| known.state()) {
         None if *in_doubt => return Ok(()),
         _ if stores.iter().all(|known| known.id == store.0) => {
@@ -169,7 +169,7 @@ async fn try_remove(
         _ => return Err(Obstacle::Final(Refusal::NotInService)),
     }
     confirm_redundancy(admin, store).await?;
-    match admin.placement().remove_stores(&[store]).await {
+    match admin.placement().calls().remove_stores(&[store]).await {
         Ok(()) => Ok(()),
         // Placement's own message would tell the operator to stop the store, which is this process.
         Err(ClientError::PlacementRefused { kind: ErrorType::DuplicatedEntry, .. }) => {

@@ -182,7 +182,7 @@ impl SplitChecker {
     ) -> Result<Vec<Region>, StorageError> {
         let ids = |region: Region, count| -> ClusterFuture<'_, Vec<NewRegion>> {
             Box::pin(async move {
-                let ids = self.placement.ask_batch_split(&region, count, reason).await;
+                let ids = self.placement.calls().ask_batch_split(&region, count, reason).await;
                 ids.map_err(|error| error.to_string())
             })
         };

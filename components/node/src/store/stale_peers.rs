@@ -35,11 +35,11 @@ async fn resolve_members(
     let Some(here) = store.delegates().get(region).map(|here| here.descriptor()) else {
         return Ok(());
     };
-    let known = match placement.region_by_id(region).await? {
+    let known = match placement.calls().region_by_id(region).await? {
         Some(known) => Some(known),
         // The region may have been merged. If so, the peers of the region that now has its keys
         // know of that.
-        None => placement.region_by_key(here.range.start().clone()).await?,
+        None => placement.calls().region_by_key(here.range.start().clone()).await?,
     };
     if let Some(mut known) = known {
         known.region.peers.retain(|peer| here.peer(peer.id).is_none());

@@ -83,7 +83,7 @@ impl VersionFollower {
     async fn sync(&mut self) -> Option<ClusterVersion> {
         // A failure is not logged here, because the store's heartbeats already log an unreachable
         // placement.
-        let synced = self.placement.sync_cluster_version(self.store, self.sealed).await;
+        let synced = self.placement.calls().sync_cluster_version(self.store, self.sealed).await;
         let (version, floor) = synced.ok()?;
         if floor > self.sealed && seal(&self.directory, floor) {
             self.sealed = floor;

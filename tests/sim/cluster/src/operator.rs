@@ -83,7 +83,7 @@ impl Operator {
         let (id, journal) = (region.id, self.env.journal.clone());
         tokio::spawn(async move {
             let client = AdminClient::new(placement.clone());
-            let Ok(Some(next)) = placement.region_by_key(end).await else { return };
+            let Ok(Some(next)) = placement.calls().region_by_key(end).await else { return };
             let into = next.region.id;
             let merged = client.merge_region(id, into, REQUEST_TIMEOUT * 3).await;
             if merged.is_ok() {

@@ -246,7 +246,7 @@ async fn check_service(world: &mut World, connected: &PlacementClient) -> Result
 /// Retries until placement returns both a region and a timestamp.
 async fn served(placement: &PlacementClient) -> Timestamp {
     loop {
-        if let Ok(Some(_)) = placement.region_by_key(Bytes::new()).await
+        if let Ok(Some(_)) = placement.calls().region_by_key(Bytes::new()).await
             && let Ok(timestamp) = placement.tso(1).await
         {
             return timestamp;

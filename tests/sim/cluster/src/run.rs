@@ -235,7 +235,7 @@ async fn converge(world: &mut World, journal: &Journal) -> Option<settle::Region
         };
         let asking = async {
             let placement = connect(&env, host).await;
-            placement.scan_regions(&esker_model::KeyRange::all(), 1_000).await
+            placement.calls().scan_regions(&esker_model::KeyRange::all(), 1_000).await
         };
         let known = world.drive(tokio::time::timeout(Duration::from_secs(5), asking)).await;
         let agreed = match known {

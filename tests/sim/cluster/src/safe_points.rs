@@ -48,12 +48,12 @@ impl Careless<'_> {
         let point = self.client.timestamp().await?;
         pause.await;
         self.env.transactions.lock().record_safe_point(point);
-        placement.update_gc_safe_point(point.0).await?;
+        placement.calls().update_gc_safe_point(point.0).await?;
         journal.count("safe points set without resolving locks");
 
         let now = self.client.timestamp().await?;
         let future = Timestamp::new(now.physical() + ahead.as_millis() as u64, 0);
-        match placement.update_gc_safe_point(future.0).await {
+        match placement.calls().update_gc_safe_point(future.0).await {
             Err(ClientError::PlacementRefused { .. }) => {
                 journal.count("future safe points refused")
             }
@@ -109,7 +109,7 @@ async fn send<R: Into<Request>>(
     key: &Bytes,
     request: impl FnOnce(Option<Context>) -> R,
 ) -> Option<Reply> {
-    let found = kv.placement().region_by_key(memcomparable::encode(key)).await.ok()??;
+    let found = kv.placement().calls().region_by_key(memcomparable::encode(key)).await.ok()??;
     let leader = found.leader?;
     let context = Context {
         region_id: found.region.id.0,
@@ -129,8 +129,8 @@ pub async fn audit(
     is_final: bool,
 ) -> Result<(), ClientError> {
     let (placement, journal) = (client.kv().placement(), &env.journal);
-    let published = placement.gc_status().await?.safe_point;
-    let state = placement.gc_state().await?;
+    let published = placement.calls().gc_status().await?.safe_point;
+    let state = placement.calls().gc_state().await?;
     let now = client.timestamp().await?;
     let highest = published.0.max(state.gc_safe_point).max(state.txn_safe_point);
     if highest > now.0 {

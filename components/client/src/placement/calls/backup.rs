@@ -7,7 +7,7 @@ use esker_rpc::proto::pdpb::ResponseHeader;
 use esker_rpc::server::MAX_MESSAGE_BYTES;
 
 use crate::error::ClientError;
-use crate::placement::{HasHeader, PlacementClient};
+use crate::placement::{HasHeader, PlacementCalls};
 
 impl_has_header!(
     Done,
@@ -17,9 +17,7 @@ impl_has_header!(
     RestoreMetadataResponse,
 );
 
-#[doc(hidden)]
-#[deprecated = "moving"]
-impl PlacementClient {
+impl PlacementCalls {
     /// Reports that a store is about to delete the versions of a range, or has deleted them.
     pub async fn record_bypass(&self, bypass: Bypass) -> Result<(), ClientError> {
         let bypass = Some(bypass);

@@ -13,7 +13,7 @@ use esker_rpc::proto::pdpb::*;
 use esker_rpc::server::MAX_MESSAGE_BYTES;
 
 use crate::error::ClientError;
-use crate::placement::{HasHeader, PlacementClient};
+use crate::placement::{HasHeader, PlacementCalls, PlacementClient};
 
 impl_has_header!(
     AdvanceGcSafePointResponse,
@@ -50,7 +50,7 @@ impl PlacementClient {
     ) -> Result<(), ClientError> {
         let (name, seconds) = (name.to_owned(), i64::try_from(time.as_secs()).unwrap_or(i64::MAX));
         let set = call!(
-            self,
+            self.calls,
             PdClient::set_gc_barrier,
             SetGcBarrierRequest { barrier_id: name, barrier_ts: at.0, ttl_seconds: seconds }
         );
@@ -60,16 +60,16 @@ impl PlacementClient {
     /// Removes a barrier, whether it exists or not.
     pub async fn delete_gc_barrier(&self, name: &str) -> Result<(), ClientError> {
         let name = name.to_owned();
-        let deleted =
-            call!(self, PdClient::delete_gc_barrier, DeleteGcBarrierRequest { barrier_id: name });
+        let deleted = call!(
+            self.calls,
+            PdClient::delete_gc_barrier,
+            DeleteGcBarrierRequest { barrier_id: name }
+        );
         deleted.await.map(|_| ())
     }
 }
 
-// For Esker's own crates.
-#[doc(hidden)]
-#[deprecated = "moving"]
-impl PlacementClient {
+impl PlacementCalls {
     /// The state of garbage collection. Only Esker's placement driver serves this call.
     pub async fn gc_status(&self) -> Result<GcStatus, ClientError> {
         let status = call!(self, PlacementAdminClient::gc_status, GcStatusRequest {}).await?;

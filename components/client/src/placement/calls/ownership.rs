@@ -7,13 +7,11 @@ use esker_rpc::server::MAX_MESSAGE_BYTES;
 use tonic::{Code, Response};
 
 use crate::error::ClientError;
-use crate::placement::{HasHeader, PlacementClient};
+use crate::placement::{HasHeader, PlacementCalls};
 
 impl_has_header!(GetOwnershipResponse);
 
-#[doc(hidden)]
-#[deprecated = "moving"]
-impl PlacementClient {
+impl PlacementCalls {
     /// For stores and bulk operations: the table of key ownership. With `claims_default`, the
     /// keyspace `DEFAULT` first claims its keys. A leader of release 0.2.0 has no table, so the
     /// client substitutes an empty one that is not enforced.

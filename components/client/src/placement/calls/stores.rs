@@ -12,7 +12,7 @@ use esker_rpc::proto::metapb::StoreLabel;
 use esker_rpc::proto::pdpb::ResponseHeader;
 use esker_rpc::server::MAX_MESSAGE_BYTES;
 
-use super::{HasHeader, PlacementClient};
+use super::{HasHeader, PlacementCalls};
 use crate::error::ClientError;
 
 impl_has_header!(
@@ -23,9 +23,7 @@ impl_has_header!(
     SetStoreResponse,
 );
 
-#[doc(hidden)]
-#[deprecated = "moving"]
-impl PlacementClient {
+impl PlacementCalls {
     /// Starts or cancels the decommissioning of a store, and returns at once, with the reason if
     /// placement refuses. `successor` is the store that takes over its replicas, if there is one.
     /// [`AdminClient::decommission_store`](crate::AdminClient::decommission_store) also retries

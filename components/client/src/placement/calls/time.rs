@@ -9,7 +9,7 @@ use esker_rpc::server::MAX_MESSAGE_BYTES;
 use tokio::time::{Instant, sleep};
 
 use crate::error::{ClientError, ErrorKind};
-use crate::placement::{HasHeader, PlacementClient};
+use crate::placement::{HasHeader, PlacementCalls};
 
 impl_has_header!(GetClusterConfigResponse,);
 
@@ -37,9 +37,7 @@ impl ClusterClock {
     }
 }
 
-#[doc(hidden)]
-#[deprecated = "moving"]
-impl PlacementClient {
+impl PlacementCalls {
     /// The time by which the cluster's raw values expire. Under a leader of release 0.2.0 it is this machine's.
     ///
     /// # Errors

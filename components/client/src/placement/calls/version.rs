@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::error::ClientError;
-use crate::placement::{HasHeader, PlacementClient};
+use crate::placement::{HasHeader, PlacementCalls, PlacementClient};
 
 impl_has_header!(GetClusterVersionResponse, SyncStoreResponse);
 
@@ -53,16 +53,17 @@ impl Default for KnownVersion {
 impl PlacementClient {
     /// The features that this client knows the cluster to have.
     pub(crate) fn features(&self) -> &FeatureGate {
-        &self.shared.version.gate
+        &self.calls.shared.version.gate
     }
 
     /// Asks for the cluster's features, unless the last response is younger than `max_age`.
     pub(crate) async fn refresh_features(&self, max_age: Duration) -> Result<(), ClientError> {
-        let known = &self.shared.version;
+        let known = &self.calls.shared.version;
         if known.told.lock().is_some_and(|told| told.elapsed() < max_age) {
             return Ok(());
         }
-        let status = call!(self, UpgradeClient::get_cluster_version, GetClusterVersionRequest {});
+        let status =
+            call!(self.calls, UpgradeClient::get_cluster_version, GetClusterVersionRequest {});
         known.gate.advance(ClusterVersion::from_bits(status.await?.version));
         *known.told.lock() = Some(Instant::now());
         Ok(())
@@ -79,9 +80,7 @@ impl<T> HasHeader for Headerless<T> {
     }
 }
 
-#[doc(hidden)]
-#[deprecated = "moving"]
-impl PlacementClient {
+impl PlacementCalls {
     /// The cluster version, and what keeps it from advancing.
     pub async fn cluster_version(&self) -> Result<ClusterVersionStatus, ClientError> {
         let status = call!(self, UpgradeClient::get_cluster_version, GetClusterVersionRequest {});

@@ -100,7 +100,7 @@ impl Reporter {
             };
             if oldest.is_some() || reported.is_some() {
                 let client_id = *client_id.get_or_insert_with(rand::random);
-                match placement.hold_snapshots(client_id, oldest).await {
+                match placement.calls().hold_snapshots(client_id, oldest).await {
                     Ok(point) => safe_point = point.min(Timestamp::MAX.previous()),
                     Err(error) => tracing::debug!(%error, "the oldest snapshot was not reported"),
                 }

@@ -44,7 +44,7 @@ pub(crate) async fn split_off(
         } else {
             // Keep checking until the split is made, because a replica of the last region may still
             // move here.
-            let found = placement.region_by_key(Bytes::from_static(&KEYS_TOP)).await;
+            let found = placement.calls().region_by_key(Bytes::from_static(&KEYS_TOP)).await;
             if matches!(found, Ok(Some(last)) if is_top(&last.region)) {
                 return;
             }
