@@ -10,7 +10,6 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-pub use esker_rpc::ownership::owns_range;
 use esker_rpc::ownership::{DEFAULT_KEYSPACE_ID, ETCD_KEYSPACE_ID};
 use esker_rpc::proto::keyspacepb::{Claim, KeyspaceMeta, KeyspaceState};
 use prost::Message as _;
@@ -111,6 +110,13 @@ impl Default for Keyspaces {
     fn default() -> Self {
         Self::resume(Vec::new())
     }
+}
+
+/// Whether stores keep other clients out of the keyspace's range. `DEFAULT` owns its range from its
+/// first use on.
+pub fn owns_range(keyspace: &KeyspaceMeta) -> bool {
+    keyspace.id() != DEFAULT_ID
+        || matches!(keyspace.esker_claim(), Claim::Exclusive | Claim::Shared)
 }
 
 /// The claim of `DEFAULT` when a backup's keys are added to those of a cluster.

@@ -10,7 +10,6 @@ use esker_model::{KeyRange, Timestamp, memcomparable};
 
 use crate::convert::{end_key, key_range};
 use crate::feed::Keys;
-use crate::proto::keyspacepb::{Claim, KeyspaceMeta};
 use crate::proto::ownershippb::keyspace::State;
 use crate::proto::ownershippb::{self as wire, Keyspace};
 
@@ -34,13 +33,6 @@ fn mode(keys: Keys) -> u8 {
 /// The first key of a keyspace, as its clients write it.
 pub fn prefix(keys: Keys, id: u32) -> [u8; 4] {
     ((u32::from(mode(keys)) << 24) + id).to_be_bytes()
-}
-
-/// Whether stores keep other clients out of the keyspace's range. `DEFAULT` owns its range from its
-/// first use on.
-pub fn owns_range(keyspace: &KeyspaceMeta) -> bool {
-    keyspace.id() != DEFAULT_KEYSPACE_ID
-        || matches!(keyspace.esker_claim(), Claim::Exclusive | Claim::Shared)
 }
 
 /// The stored keys of the keyspace with this id.

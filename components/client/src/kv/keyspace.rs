@@ -7,15 +7,14 @@
 mod messages;
 
 use bytes::Bytes;
-use esker_model::{KeyRange, memcomparable};
+use esker_model::memcomparable;
 use esker_rpc::feed::Keys;
-use esker_rpc::ownership::{self, ETCD_KEYSPACE_ID};
+use esker_rpc::ownership;
 use esker_rpc::proto::keyspacepb::KeyspaceState;
 
 use super::KvClient;
 use super::request::Form;
 use crate::error::{ClientError, ErrorKind};
-use crate::range::owned;
 pub(crate) use messages::HasKeys;
 
 /// The keyspace that a client's requests name, in API v2.
@@ -161,32 +160,6 @@ impl KvClient {
         let why = "the client has entered a keyspace: pass the cluster's client, and name the \
                    keyspace in the options";
         Err(ClientError::labelled(ErrorKind::InvalidInput, why))
-    }
-
-    /// The parts of a range of transactional keys that belong to no other owner. Stores skip the others'
-    /// keys in a read, but refuse a lock or a deletion that covers them.
-    pub(crate) async fn own_parts(&self, range: &KeyRange) -> Result<Vec<KeyRange>, ClientError> {
-        let first_key = |id| owned(ownership::prefix(Keys::Transactional, id));
-        let owned_keys = KeyRange::new(first_key(0), Some(first_key(ETCD_KEYSPACE_ID + 1)));
-        if self.keyspace.is_some() || !owned_keys.is_ok_and(|it| it.overlaps(range)) {
-            return Ok(vec![range.clone()]);
-        }
-        let keyspaces =
-            match self.call_placement(self.placement().calls().get_all_keyspaces()).await {
-                // A tenant may not list them. The stores check in any case.
-                Err(error) if error.kind() == ErrorKind::Refused => Vec::new(),
-                listed => listed?,
-            };
-        let ids = keyspaces.iter().filter(|it| ownership::owns_range(it)).map(|it| it.id());
-        let (mut gaps, mut start) = (Vec::new(), Bytes::new());
-        for id in ids.chain([ETCD_KEYSPACE_ID]) {
-            gaps.extend(KeyRange::new(start, Some(first_key(id))));
-            start = first_key(id + 1);
-        }
-        gaps.push(KeyRange::from(start));
-        let parts: Vec<_> = gaps.iter().filter_map(|gap| gap.intersection(range)).collect();
-        // A range without any own key is a mistake, and its store names the owner.
-        Ok(if parts.is_empty() { vec![range.clone()] } else { parts })
     }
 
     /// The prefix that this client adds to keys of a form.

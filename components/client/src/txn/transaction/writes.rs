@@ -115,11 +115,9 @@ impl Transaction {
     pub async fn delete_range(&mut self, range: impl IntoKeyRange) -> Result<(), ClientError> {
         let Some(range) = range.into_key_range()? else { return Ok(()) };
         self.require(Feature::RangeMutations).await?;
-        let parts = self.take_own_parts(&range).await?;
-        if let Some(first) = parts.first() {
-            self.anchors.insert(anchor(first.start(), self.start_ts()));
-        }
-        parts.into_iter().for_each(|part| self.buffer.delete_range(part));
+        self.take_range(&range).await?;
+        self.anchors.insert(anchor(range.start(), self.start_ts()));
+        self.buffer.delete_range(range);
         Ok(())
     }
 
@@ -202,8 +200,8 @@ impl Transaction {
         let Some(range) = range.into_key_range()? else { return Ok(()) };
         if self.locks.is_some() {
             self.require(Feature::RangeMutations).await?;
-            self.take_own_parts(&range).await?;
         }
+        self.take_range(&range).await?;
         if self.locks.is_none() || self.shared.fixed().is_some() {
             self.add_read_conflict(range)?;
         }
@@ -284,15 +282,6 @@ impl Transaction {
             locks.take(keys.to_vec(), since).await
         };
         Box::pin(operation.run(take)).await
-    }
-
-    /// Returns the parts of a range that hold no other owner's keys. A pessimistic transaction locks them.
-    async fn take_own_parts(&mut self, range: &KeyRange) -> Result<Vec<KeyRange>, ClientError> {
-        let parts = self.operation().run(Box::pin(self.client().kv.own_parts(range))).await?;
-        for part in &parts {
-            self.take_range(part).await?;
-        }
-        Ok(parts)
     }
 
     /// Locks a range now, if the transaction is pessimistic.
