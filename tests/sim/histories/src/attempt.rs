@@ -127,6 +127,7 @@ pub struct Attempt {
     pub start_ts: Timestamp,
     /// The snapshot of a pessimistic transaction may be later than its start.
     pub is_pessimistic: bool,
+    pub is_serializable: bool,
     /// Whether `TxnClient::run` may have locked keys for it.
     pub has_unrecorded_locks: bool,
     /// For a restored backup: the timestamp at which it was read. It lacks the rows that had expired
@@ -145,6 +146,7 @@ impl Attempt {
             ended: began,
             start_ts,
             is_pessimistic: false,
+            is_serializable: true,
             has_unrecorded_locks: false,
             restored_at: None,
             ops: Vec::new(),
@@ -223,7 +225,8 @@ impl fmt::Display for Op {
 impl fmt::Display for Attempt {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let kind = if self.is_pessimistic { " pessimistic" } else { "" };
-        write!(f, "T{}{kind} at {}", self.id, self.start_ts)?;
+        let level = if self.is_serializable { "" } else { " snapshot-isolated" };
+        write!(f, "T{}{kind}{level} at {}", self.id, self.start_ts)?;
         self.ops.iter().try_for_each(|op| write!(f, ", {op}"))?;
         write!(f, "{}", self.outcome)
     }

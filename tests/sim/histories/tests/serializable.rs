@@ -215,6 +215,10 @@ fn a_row_expires_on_time_and_its_expiry_outdates_a_read() {
     written().read(119, [absent("x")]).breaks(SNAPSHOT);
     written().read(120, [get("x", "1")]).breaks(SNAPSHOT);
     written().commit(110, [get("x", "1"), put("y", "2")], 130).breaks(CURRENT);
+    let mut renewed = written().commit(110, [get("x", "1"), put("x", "2")], 130);
+    renewed.breaks(NO_CYCLE);
+    renewed.attempts[1].is_serializable = false;
+    renewed.is_legal();
 }
 
 #[test]

@@ -78,7 +78,6 @@ pub async fn scan(mut scan: Scan, step: &ScanStep) -> Result<(KeyRange, Found), 
 pub struct Interpreter<'a> {
     pub txn: &'a mut Transaction,
     pub attempt: Attempt,
-    pub is_serializable: bool,
 }
 
 impl Interpreter<'_> {
@@ -142,7 +141,11 @@ impl Interpreter<'_> {
     }
 
     fn read(&mut self, (range, found): (KeyRange, Found), is_validated: bool) {
-        let is_protected = self.is_serializable && is_validated || self.attempt.has_locked(&range);
+        let is_protected = if self.attempt.is_serializable {
+            is_validated
+        } else {
+            self.attempt.has_locked(&range)
+        };
         self.attempt.ops.push(Op::Read { range, found, is_protected });
     }
 

@@ -161,8 +161,8 @@ impl Session {
         }
         let attempt = latest.map_or("no attempt".to_owned(), |index| self.line(index));
         let error = ended.and_then(Result::err).map(|error| format!(": {error}"));
-        let (isolation, error) = (options.isolation, error.unwrap_or_default());
-        format!("{attempt} ({role:?}, {isolation:?}, {protocol}; {way} {result}{error})")
+        let error = error.unwrap_or_default();
+        format!("{attempt} ({role:?}, {protocol}; {way} {result}{error})")
     }
 
     /// Records how the last attempt of a program ended. `None` means that the program was dropped.
@@ -241,8 +241,8 @@ impl Session {
             // `run` may have made this attempt pessimistic, and may have locked anything for it.
             (attempt.is_pessimistic, attempt.has_unrecorded_locks) = (true, true);
         }
-        let is_serializable = job.options.isolation == Isolation::Serializable;
-        let mut interpreter = Interpreter { txn, attempt, is_serializable };
+        attempt.is_serializable = job.options.isolation == Isolation::Serializable;
+        let mut interpreter = Interpreter { txn, attempt };
         let mut ended = Ok(());
         for step in &job.steps {
             ended = Box::pin(interpreter.step(step)).await;

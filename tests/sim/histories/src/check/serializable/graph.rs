@@ -13,7 +13,7 @@ use petgraph::graphmap::DiGraphMap;
 
 use super::versions::{Node, Version, Versions, overwrites};
 use super::{CURRENT, NO_CYCLE};
-use crate::attempt::{Attempt, Op, point, show};
+use crate::attempt::{Attempt, Op, show};
 use crate::check::Violation;
 
 /// Why one event must precede another.
@@ -62,7 +62,7 @@ pub fn check(
             if let Some(seen) = seen {
                 graph.add_edge(seen.by, reader, Edge::WriteRead(key));
             }
-            let Some(next) = first_change(attempt, key, later).filter(|_| is_protected) else {
+            let Some(next) = first_change(attempt, later).filter(|_| is_protected) else {
                 continue;
             };
             graph.add_edge(reader, next.by, Edge::ReadWrite(key));
@@ -103,15 +103,12 @@ fn stored_keys_read<'a>(
 
 /// The first version by another that changes a key after the reader's snapshot, unless the reader's
 /// own version comes first.
-fn first_change<'a>(reader: &Attempt, key: &Bytes, later: &'a [Version]) -> Option<&'a Version> {
-    // A row that the reader writes or locks is not validated, and may expire before the commit.
-    let is_held = || {
-        reader.has_unrecorded_locks
-            || reader.has_locked(&point(key))
-            || reader.ops.iter().any(|own| overwrites(own, key) || own.written_key() == Some(key))
-    };
+fn first_change<'a>(reader: &Attempt, later: &'a [Version]) -> Option<&'a Version> {
+    // Under snapshot isolation only locks protect a read, and a lock does not keep a row from expiring.
+    let counts =
+        |version: &Version| reader.is_serializable || !matches!(version.by, Node::Expiry(_));
     let mut others = later.iter().take_while(|version| version.by != Node::Attempt(reader.id));
-    others.find(|it| it.is_change && !(matches!(it.by, Node::Expiry(_)) && is_held()))
+    others.find(|it| it.is_change && counts(it))
 }
 
 /// Orders the attempts that do not overlap in time. A chain of their ends keeps the number of edges linear.

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use esker_model::{KeyRange, Timestamp};
 
 use super::{OPERANDS, STAMPS};
-use crate::attempt::{Attempt, Found, Op, show};
+use crate::attempt::{Attempt, Found, Op, point, show};
 use crate::check::Violation;
 use crate::history::{Moment, Outcome};
 use crate::program::{queue, stamp_prefix};
@@ -212,7 +212,17 @@ impl<'a> Versions<'a> {
             // A read that needs no value succeeds in spite of an operand that has no result.
             apply(earlier, key, stored.clone()).unwrap_or(stored)
         };
-        let is_known = |key: &Bytes| !self.is_in_doubt(key);
+        // A transaction keeps the value that it read under a lock, even if the row expires before its
+        // snapshot is fixed. A serializable one then fails to commit.
+        let may_be_kept = |key: &Bytes| {
+            attempt.is_pessimistic
+                && !(attempt.is_serializable && attempt.commit_ts().is_some())
+                && earlier.iter().any(|op| matches!(op, Op::Lock(locked) if *locked == point(key)))
+                && self.around(key, snapshot).0.is_some_and(|it| matches!(it.by, Node::Expiry(_)))
+        };
+        let is_known = |key: &Bytes| !self.is_in_doubt(key) && !may_be_kept(key);
+        let is_all_known = keys.iter().all(|key| is_known(key))
+            && !self.in_doubt.iter().any(|doubted| doubted.overlaps(range));
         let keys = keys.into_iter().filter(|key| is_known(key));
         let rows: Vec<_> = keys.filter_map(|key| Some((key.clone(), value_of(key)?))).collect();
         let fits = match found {
@@ -220,9 +230,7 @@ impl<'a> Versions<'a> {
             Found::Keys(found) => {
                 found.iter().filter(|key| is_known(key)).eq(rows.iter().map(|(key, _)| key))
             }
-            Found::Count(count) => {
-                *count == rows.len() as u64 || self.in_doubt.iter().any(|it| it.overlaps(range))
-            }
+            Found::Count(count) => *count == rows.len() as u64 || !is_all_known,
             Found::Anything => true,
         };
         if fits {
