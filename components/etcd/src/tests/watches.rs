@@ -163,7 +163,8 @@ async fn a_large_revision_is_divided_only_for_a_watch_that_asks_for_fragments() 
 
 #[tokio::test(start_paused = true)]
 async fn a_revision_above_the_quota_is_delivered_beside_a_slow_consumer() {
-    let quotas = Quotas { events: esker_common::quota::Quota::new(1 << 20), ..Quotas::new(0) };
+    let [events, responses] = [1 << 20, 0].map(esker_common::quota::Quota::new);
+    let quotas = Quotas { events, responses, ..Quotas::new(0) };
     let leader = Leader::start_with(&Memory::new(), TestTerm::default(), quotas).await;
     for key in 0..3 {
         leader.write(put(&format!("{key}"), &"x".repeat(1 << 20), 0)).await;
