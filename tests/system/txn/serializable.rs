@@ -164,17 +164,17 @@ async fn validation_costs_only_the_requests_of_its_protocol() -> Outcome {
     Ok(())
 }
 
-async fn book(db: &TxnClient, options: TxnOptions, room: &str, guest: usize) -> Outcome {
+async fn reserve(db: &TxnClient, options: TxnOptions, dorm: &str, guest: usize) -> Outcome {
     loop {
         let attempt = async {
             let mut txn = db.begin(options).await?;
             if options.pessimistic && guest.is_multiple_of(2) {
-                txn.lock([format!("a/guard/{room}")]).await?;
+                txn.lock([format!("a/guard/{dorm}")]).await?;
             }
-            if txn.range(prefix(format!("m/{room}/"))).to_vec().await?.len() < 3 {
-                txn.insert(format!("m/{room}/{guest}"), "booked").await?;
+            if txn.range(prefix(format!("m/{dorm}/"))).to_vec().await?.len() < 3 {
+                txn.insert(format!("m/{dorm}/{guest}"), "booked").await?;
                 if guest.is_multiple_of(3) {
-                    txn.put(format!("t/guest/{guest}/{room}"), "").await?;
+                    txn.put(format!("t/guest/{guest}/{dorm}"), "").await?;
                 }
             }
             txn.commit().await
@@ -187,16 +187,16 @@ async fn book(db: &TxnClient, options: TxnOptions, room: &str, guest: usize) -> 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_room_is_overbooked_with_or_without_a_guard_key() -> Outcome {
+async fn no_dorm_is_overbooked_with_or_without_a_guard_key() -> Outcome {
     let world = World::start().await;
     let db = &world.client;
     for (case, options) in all_options().into_iter().enumerate() {
-        for room in 0..3 {
-            let room = format!("{case}.{room}");
-            try_join_all((0..8).map(|guest| book(db, options, &room, guest))).await?;
+        for dorm in 0..3 {
+            let dorm = format!("{case}.{dorm}");
+            try_join_all((0..8).map(|guest| reserve(db, options, &dorm, guest))).await?;
             let now = db.snapshot(db.timestamp().await?);
             assert_eq!(
-                now.range(prefix(format!("m/{room}/"))).to_vec().await?.len(),
+                now.range(prefix(format!("m/{dorm}/"))).to_vec().await?.len(),
                 3,
                 "{options:?}"
             );

@@ -17,33 +17,33 @@ use crate::formats::fixture::Fixture;
 const GATED: [&str; 5] =
     ["add", "delete_range", "lock_range", "put_versionstamped", "put_with_ttl"];
 
-/// A region boundary between the rooms and the guests, so that a booking validates one region and
+/// A region boundary between the suites and the guests, so that a booking validates one region and
 /// writes another.
 pub fn boundary() -> Bytes {
-    memcomparable::encode(b"gate/room")
+    memcomparable::encode(b"gate/suite")
 }
 
-/// Checks that default transactions commit, and that the second of two that book one room does not.
+/// Checks that default transactions commit, and that the second of two that book one suite does not.
 async fn stays_serializable(client: &TxnClient) {
     for (pessimistic, writes_guest) in [(false, false), (false, true), (true, false), (true, true)]
     {
-        let room = format!("gate/room/{}/", client.timestamp().await.unwrap().0);
+        let suite = format!("gate/suite/{}/", client.timestamp().await.unwrap().0);
         let mut bookings = Vec::new();
         for guest in ["ann", "bob"] {
             let mut txn =
                 client.begin(TxnOptions { pessimistic, ..Default::default() }).await.unwrap();
-            assert_eq!(txn.range(prefix(&room)).to_vec().await.unwrap(), []);
-            txn.put(format!("{room}{guest}"), "booked").await.unwrap();
+            assert_eq!(txn.range(prefix(&suite)).to_vec().await.unwrap(), []);
+            txn.put(format!("{suite}{guest}"), "booked").await.unwrap();
             if writes_guest {
-                txn.put(format!("gate/guest/{guest}"), &room).await.unwrap();
+                txn.put(format!("gate/guest/{guest}"), &suite).await.unwrap();
             }
             bookings.push(txn);
         }
-        bookings.remove(0).commit().await.expect("the room is free");
-        let phantom = bookings.remove(0).commit().await.expect_err("the room is taken");
+        bookings.remove(0).commit().await.expect("the suite is free");
+        let phantom = bookings.remove(0).commit().await.expect_err("the suite is taken");
         assert!(matches!(phantom, ClientError::Conflict { .. }), "{phantom}");
         let now = client.snapshot(client.timestamp().await.unwrap());
-        assert_eq!(now.range(prefix(&room)).to_vec().await.unwrap().len(), 1);
+        assert_eq!(now.range(prefix(&suite)).to_vec().await.unwrap().len(), 1);
     }
 }
 
@@ -55,7 +55,7 @@ async fn commit_with(client: &TxnClient, call: &str) -> Result<(), ClientError> 
     match call {
         "add" => txn.add("gate/new/counter", 1).await?,
         "delete_range" => txn.delete_range(prefix("gate/guest/")).await?,
-        "lock_range" => txn.lock_range(prefix("gate/room/")).await?,
+        "lock_range" => txn.lock_range(prefix("gate/suite/")).await?,
         "put_versionstamped" => txn.put_versionstamped("gate/new/queue/", "item").await?,
         "put_with_ttl" => {
             txn.put_with_ttl("gate/new/lease", "held", Duration::from_hours(1)).await?

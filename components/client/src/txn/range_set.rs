@@ -133,7 +133,7 @@ impl FromIterator<KeyRange> for RangeSet {
 }
 
 /// The ranges of one request, and its response.
-type Answered<R> = (Vec<KeyRange>, <R as esker_rpc::service::Procedure>::Response);
+type Responded<R> = (Vec<KeyRange>, <R as esker_rpc::service::Procedure>::Response);
 
 impl TxnClient {
     /// Sends requests for ranges, each clipped to one region, to several regions at a time. The
@@ -143,7 +143,7 @@ impl TxnClient {
         &self,
         ranges: &[KeyRange],
         make: impl Fn(&[KeyRange]) -> R,
-    ) -> Result<Vec<Answered<R>>, ClientError> {
+    ) -> Result<Vec<Responded<R>>, ClientError> {
         debug_assert!(ranges.is_sorted_by_key(KeyRange::start), "ranges are in key order");
         let mut parts = Vec::new();
         for chunk in ranges.chunks(MAX_REQUEST_RANGES) {
@@ -156,11 +156,11 @@ impl TxnClient {
             }
         }
         let mut in_flight = stream::iter(parts).buffer_unordered(MAX_CONCURRENT_REGIONS);
-        let mut answered = Vec::new();
+        let mut responses = Vec::new();
         while let Some(part) = in_flight.next().await {
-            answered.extend(part?);
+            responses.extend(part?);
         }
-        Ok(answered)
+        Ok(responses)
     }
 
     /// Like [`for_ranges`](Self::for_ranges), for requests that may meet locks. Returns the ranges whose
@@ -187,16 +187,16 @@ impl TxnClient {
         &self,
         mut left: Vec<KeyRange>,
         make: &impl Fn(&[KeyRange]) -> R,
-    ) -> Result<Vec<Answered<R>>, ClientError> {
-        let mut answered = Vec::new();
+    ) -> Result<Vec<Responded<R>>, ClientError> {
+        let mut responses = Vec::new();
         while let Some(first) = left.first() {
             let request = |route: &Route| make(&self.clip::<R>(&left, route).0);
             let (route, response) = self.kv.call_region_at(At::Key, first.start(), request).await?;
             let part;
             (part, left) = self.clip::<R>(&left, &route);
-            answered.push((part, response));
+            responses.push((part, response));
         }
-        Ok(answered)
+        Ok(responses)
     }
 
     /// Splits ranges into what lies in the region of their first key, and what lies above it.
