@@ -358,8 +358,8 @@ async fn an_expired_row_is_gone_and_cannot_be_renewed() -> Outcome {
 
     // Each reads a row in another way, and overwrites it. The last one's snapshot moves past the expiry.
     let mut renewals = Vec::new();
-    for way in 0..4 {
-        let (mut txn, key) = (db.begin(lasting(way == 3)).await?, &leases[way]);
+    for (way, key) in leases.iter().enumerate() {
+        let mut txn = db.begin(lasting(way == 3)).await?;
         let was_alive = match way {
             0 => txn.get(key).await?.is_some(),
             1 => !txn.batch_get([key]).await?.is_empty(),
@@ -402,7 +402,7 @@ async fn write_only(
 async fn a_commit_of_any_kind_that_stops_after_any_request_is_whole_and_can_be_settled() -> Outcome
 {
     let world = World::start().await;
-    for (kind, dies) in (0..3).flat_map(|kind| [(kind, false), (kind, true)]) {
+    let case = async |(kind, dies): (usize, bool)| {
         let mut outcomes = Vec::new();
         for served in 1.. {
             let keys = spread(&format!("{kind}.{dies}.{served}."));
@@ -447,7 +447,10 @@ async fn a_commit_of_any_kind_that_stops_after_any_request_is_whole_and_can_be_s
             }
         }
         assert!(outcomes.contains(&false) && outcomes.contains(&true), "kind {kind}: {outcomes:?}");
-    }
+        Ok::<(), ClientError>(())
+    };
+    // The cases run at the same time, because they mostly wait for locks to expire.
+    try_join_all((0..3).flat_map(|kind| [(kind, false), (kind, true)]).map(case)).await?;
     world.stop().await;
     Ok(())
 }
