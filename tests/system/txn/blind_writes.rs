@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use esker::tuple::{Subspace, Versionstamp};
 use esker::{Bytes, ClientError, ErrorKind, Pair, Transaction, TxnClient, TxnOptions, prefix};
+use esker_rpc::service::Request;
 use futures_util::future::try_join_all;
 use rand::{RngExt, SeedableRng};
 
@@ -242,6 +243,33 @@ async fn a_large_transaction_reads_its_stamped_rows_last_and_commits_them_in_ord
     for rows in [own, committed] {
         assert!(rows.into_iter().map(|(_, item)| item).eq((0..ITEMS).map(|item| item.to_string())));
     }
+    world.stop().await;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_deletion_survives_when_its_transaction_chooses_new_stamps_in_the_range() -> Outcome {
+    let world = World::start().await;
+    world.client.put("m/queue/old", "old").await?;
+    // As after a split, the first stamps get locks, which the second phase gives up.
+    let (db, _tap) = world.tapped(MAX_WAIT, |request| {
+        if let Request::Prewrite(prewrite) = request
+            && prewrite.try_one_pc
+        {
+            prewrite.try_one_pc = false;
+            prewrite.requires_exact_commit_ts = false;
+            prewrite.exact_commit_ts = 0;
+            prewrite.ranges.clear();
+        }
+        Delivery::Arrives
+    });
+    let mut txn = db.begin(lasting(false)).await?;
+    txn.delete_range(prefix("m/queue/")).await?;
+    txn.put_versionstamped("m/queue/", "new").await?;
+    txn.commit().await?;
+    db.flush().await;
+    let found = rows(&world.client, "m/queue/").await?;
+    assert_eq!(found.into_iter().map(|(_, value)| value).collect::<Vec<_>>(), ["new"]);
     world.stop().await;
     Ok(())
 }

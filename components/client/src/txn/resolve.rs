@@ -484,7 +484,7 @@ impl TxnClient {
     }
 
     /// Commits locks of a transaction that is decided, or rolls them back if `commit` is zero.
-    pub(super) async fn end_locks(
+    async fn end_locks(
         &self,
         start: Timestamp,
         commit: Timestamp,

@@ -16,7 +16,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use esker_model::Timestamp;
 use esker_mutants::bug;
-use esker_rpc::proto::kvrpcpb::{Mutation, Op};
+use esker_rpc::proto::kvrpcpb::{KeyRange, Mutation, Op, ResolveLockRequest};
 use tokio::time::{Instant, sleep};
 
 use super::{Commit, Progress, Protocol};
@@ -175,8 +175,17 @@ impl Commit<'_> {
     async fn discard_stamps(&mut self, progress: &mut Progress) -> Result<(), ClientError> {
         let stamped = self.mutations[self.unstamped..].iter();
         let keys: Vec<Bytes> = stamped.map(|mutation| mutation.key.clone()).collect();
-        // Unlike a rollback request, this one leaves the primary alone.
-        self.client.end_locks(self.start, Timestamp::ZERO, keys.clone()).await?;
+        // Unlike a rollback request, this one leaves the primary alone. It names an empty range, because
+        // keys alone would also release the transaction's range locks over them, and undo its deletions.
+        let start_version = self.start.0;
+        let request = |keys: Vec<Bytes>| {
+            let empty = |key: &Bytes| KeyRange { start_key: key.clone(), end_key: key.clone() };
+            let ranges = Vec::from_iter(keys.first().map(empty));
+            ResolveLockRequest { start_version, keys, ranges, ..Default::default() }
+        };
+        self.client
+            .send_for_keys(keys.clone(), request, |response| response.error.map(|error| *error))
+            .await?;
         let keys = BTreeSet::from_iter(keys);
         progress.written.retain(|key| !keys.contains(key));
         self.mutations.truncate(self.unstamped);
