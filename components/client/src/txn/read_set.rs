@@ -105,11 +105,16 @@ impl ReadSet {
     }
 
     fn bound(&mut self) {
-        while self.keys.len() + self.ranges.len() > MAX_READ_SET_ENTRIES
-            || self.key_bytes + self.ranges.bytes() > MAX_READ_SET_BYTES && self.ranges.len() != 1
-        {
+        while self.is_past_bound() {
             self.widen();
         }
+    }
+
+    /// A single entry is never past the bound, because it has no neighbour to merge with.
+    fn is_past_bound(&self) -> bool {
+        let entries = self.keys.len() + self.ranges.len();
+        let bytes = self.key_bytes + self.ranges.bytes();
+        entries > MAX_READ_SET_ENTRIES || entries > 1 && bytes > MAX_READ_SET_BYTES
     }
 
     /// Closes half of the gaps between the entries: those whose sides share the longest prefixes.
@@ -156,5 +161,17 @@ mod tests {
     fn a_set_with_too_many_bytes_is_widened() {
         let row = |row: usize| format!("{row:04}{}", "k".repeat(8000)).into();
         assert!(widened((0..3000).map(row)).len() < 3000);
+    }
+
+    #[test]
+    fn keys_beside_a_single_range_are_widened_too() {
+        let mut set = ReadSet::default();
+        set.add_range(range::prefix("a/"));
+        set.add_range(range::prefix("b/"));
+        assert_eq!(set.ranges.len(), 1);
+        for row in 0..3000 {
+            set.add_key(format!("{row:04}{}", "k".repeat(8000)).into());
+        }
+        assert!(set.key_bytes + set.ranges.bytes() <= MAX_READ_SET_BYTES);
     }
 }
