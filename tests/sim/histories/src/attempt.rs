@@ -22,16 +22,17 @@ pub enum Operand {
 }
 
 impl Operand {
-    /// The value after this operand. `None` if the old value is no integer, or the sum overflows.
+    /// The value after this operand. `None` if the old value is no integer. The result may exceed
+    /// 64 bits, because a transaction may merge its additions, and then only their sum must fit.
     pub fn apply(self, old: Option<&Bytes>) -> Option<Bytes> {
-        let old: Option<i64> = match old {
+        let old: Option<i128> = match old {
             Some(old) => Some(str::from_utf8(old).ok()?.parse().ok()?),
             None => None,
         };
         let new = match self {
-            Operand::Add(number) => old.unwrap_or(0).checked_add(number)?,
-            Operand::Min(number) => old.unwrap_or(number).min(number),
-            Operand::Max(number) => old.unwrap_or(number).max(number),
+            Operand::Add(number) => old.unwrap_or(0) + i128::from(number),
+            Operand::Min(number) => old.unwrap_or(i128::MAX).min(number.into()),
+            Operand::Max(number) => old.unwrap_or(i128::MIN).max(number.into()),
         };
         Some(new.to_string().into())
     }

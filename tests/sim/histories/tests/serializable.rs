@@ -201,6 +201,7 @@ fn operands_take_effect_once_each_and_in_commit_order() {
         counted().read(21, [get("n", lost_or_repeated)]).breaks(SNAPSHOT);
     }
     counted().commit(13, [add("n", i64::MAX)], 23).breaks(OPERANDS);
+    counted().commit(13, [add("n", i64::MAX), add("n", -3)], 23).is_legal();
     history().commit(10, [put("n", "text")], 20).commit(11, [add("n", 1)], 21).breaks(OPERANDS);
 }
 

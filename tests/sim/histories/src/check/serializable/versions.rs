@@ -64,6 +64,11 @@ fn apply(ops: &[Op], key: &Bytes, old: Option<Bytes>) -> Option<Option<Bytes>> {
     })
 }
 
+fn has_overflowed(value: &[u8]) -> bool {
+    let number = str::from_utf8(value).ok().and_then(|text| text.parse::<i128>().ok());
+    number.is_some_and(|number| i64::try_from(number).is_err())
+}
+
 /// Whether a key's value after this operation does not depend on its value before.
 pub fn overwrites(op: &Op, key: &[u8]) -> bool {
     match op {
@@ -116,7 +121,10 @@ impl<'a> Versions<'a> {
                 let at = writer.commit_ts().expect("it has committed");
                 expire(&mut versions, at);
                 let old = versions.last().and_then(|last| last.value.clone());
-                let Some(value) = apply(&writer.ops, key, old.clone()) else {
+                let value = apply(&writer.ops, key, old.clone());
+                let Some(value) =
+                    value.filter(|value| !value.as_deref().is_some_and(has_overflowed))
+                else {
                     let what = format!(
                         "{} was {:?}\n{writer}",
                         show(key),
