@@ -505,3 +505,27 @@ async fn a_one_phase_commit_of_any_kind_whose_response_is_lost_takes_effect_once
     world.stop().await;
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_counter_keeps_its_expiry_under_any_number_of_operands() -> Outcome {
+    let world = World::start().await;
+    let db = &world.client;
+    for (key, pessimistic) in [("a/optimistic", false), ("a/pessimistic", true)] {
+        let mut txn = db.begin_optimistic().await?;
+        txn.put_with_ttl(key, "100", Duration::from_secs(5)).await?;
+        txn.commit().await?;
+        let mut txn = db.begin(lasting(pessimistic)).await?;
+        for _ in 0..20 {
+            txn.add(key, 1).await?;
+            txn.max(key, 0).await?;
+        }
+        assert_eq!(db.snapshot(txn.commit().await?).get_int(key).await?, Some(120));
+    }
+    eventually("the counters expire", MAX_WAIT, async || match rows(db, "a/").await {
+        Ok(rows) if rows.is_empty() => Ok(()),
+        other => Err(format!("{other:?}")),
+    })
+    .await;
+    world.stop().await;
+    Ok(())
+}

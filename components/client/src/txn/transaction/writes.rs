@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use bytes::Bytes;
-use esker_model::operand::{MAX_OPERANDS_PER_KEY, Operand};
+use esker_model::operand::{MAX_OPERANDS_PER_KEY, Operand, parse_integer};
 use esker_model::{Feature, KeyRange};
 use tokio::task::coop::consume_budget;
 
@@ -229,15 +229,24 @@ impl Transaction {
             Some(merged) => *operands.last_mut().expect("it was merged") = merged,
             None => operands.push(operand),
         }
-        if self.buffer.has_written(&key) || operands.len() > MAX_OPERANDS_PER_KEY {
+        if self.buffer.has_written(&key) {
             let value = Box::pin(self.operation().run(self.read_locked(&key))).await?;
             let value = integer::apply(&[operand], &key, value.as_ref())?;
             self.write(key.clone(), Some(value)).await?;
             self.buffer.entry(&key).ttl_ms = ttl_ms;
             return Ok(());
         }
+        let is_over_limit = operands.len() > MAX_OPERANDS_PER_KEY;
+        if is_over_limit {
+            Box::pin(self.operation().run(self.read_locked(&key))).await?;
+        }
         if let Value::Known(value) = self.buffer.value(&key) {
             let value = integer::apply(&[operand], &key, value.as_ref())?;
+            if is_over_limit {
+                // These two set the result. A put would also end the row's expiry.
+                let result = parse_integer(&value).expect("an operand gives an integer");
+                operands = vec![Operand::Min(result), Operand::Max(result)];
+            }
             self.buffer.set(&key, Some(value));
         }
         self.buffer.set_operands(&key, operands);
