@@ -218,6 +218,22 @@ impl Storage {
         Ok(reading)
     }
 
+    /// Like `begin_read`, for a read of many keys. A read of the newest versions judges expiry by a
+    /// fresh timestamp, because the store's latest one may be old. Dropping expired rows afterwards,
+    /// as a get does, would shorten a page, which clients take for the end of the region.
+    async fn begin_read_of_many(
+        &self,
+        target: &mut Target,
+        asked: (Option<&Context>, u64, bool),
+        span: Span<'_>,
+    ) -> Result<ReadContext, StorageError> {
+        let mut reading = self.begin_read(target, asked, span).await?;
+        if reading.ts == Timestamp::MAX {
+            reading.now = Box::pin(self.fresh_timestamp(target.region)).await?;
+        }
+        Ok(reading)
+    }
+
     /// Checks, after a read, that garbage collection had removed no version that the read needed.
     pub(crate) async fn end_read(
         &self,

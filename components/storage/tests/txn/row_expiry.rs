@@ -105,3 +105,13 @@ fn only_a_put_can_expire_and_any_time_to_live_is_accepted() {
     c.commit(&[expiring("k", "1", u64::MAX)]);
     assert_eq!(s.value("k", c.ts()), "1");
 }
+
+#[test]
+fn batches_and_scans_of_the_newest_versions_leave_out_an_expired_value() {
+    let (c, s) = Stores::one();
+    c.commit(&[expiring("a", "1", 1_000), expiring("b", "1", 2_000), put("c", "1")]);
+    c.env.pass_ms(1_000);
+    assert_eq!(shown(&s.ok(batch_get(&["a", "c"], MAX)).pairs), "c=1");
+    c.env.pass_ms(1_000);
+    assert_eq!(shown(&s.ok(ScanRequest { limit: 1, ..scan(MAX) }).pairs), "c=1");
+}

@@ -229,7 +229,7 @@ pub(crate) async fn batch_get(
     let plain = request.keys;
     let (reading, keys) = if plain.len() <= MAX_ENCODED_KEYS {
         let keys = plain.iter().map(|key| Key::new(&target, key)).collect::<Result<Vec<_>, _>>()?;
-        let reading = storage.begin_read(&mut target, asked, Span::Keys(&keys)).await?;
+        let reading = storage.begin_read_of_many(&mut target, asked, Span::Keys(&keys)).await?;
         (reading, Keys::Encoded(keys))
     } else {
         // Like a scan, a large batch waits for the writers of all keys between its first and its
@@ -238,7 +238,7 @@ pub(crate) async fn batch_get(
         let end = last.map(|last| Bytes::from([last, &[0][..]].concat()));
         let range = first.zip(end).and_then(|(first, end)| key::range(first, &end));
         let reading =
-            storage.begin_read(&mut target, asked, Span::Ranges(range.as_slice())).await?;
+            storage.begin_read_of_many(&mut target, asked, Span::Ranges(range.as_slice())).await?;
         (reading, Keys::Plain(target, plain))
     };
     let keys = Arc::new(keys);

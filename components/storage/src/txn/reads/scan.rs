@@ -472,7 +472,7 @@ async fn prepare(
     let (mut target, range, part) = locate(storage, request)?;
     let asked = (request.context.as_ref(), request.version, false);
     let parts = storage.own_txn_parts(part.as_ref());
-    let reading = storage.begin_read(&mut target, asked, Span::Ranges(&parts)).await?;
+    let reading = storage.begin_read_of_many(&mut target, asked, Span::Ranges(&parts)).await?;
     let options = Arc::new(ScanOptions {
         range,
         reading,
