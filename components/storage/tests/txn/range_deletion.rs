@@ -284,3 +284,19 @@ fn a_malformed_range_is_refused() {
     assert!(s.refuses(deleting("a..n", base)).key_not_in_region.is_some());
     assert_eq!(s.locked(), "");
 }
+
+#[test]
+fn a_new_leader_deletes_a_large_range_once_placement_has_passed_what_it_inherited() {
+    let (c, s) = Stores::one();
+    for part in 0..17 {
+        let rows = (0..1_000).map(|row| put(&format!("k{part}/{row}"), "1"));
+        c.commit(&rows.collect::<Vec<_>>());
+    }
+    let request = deleting("a..z", c.begin("0").one_phase(&[op(Op::Lock, "0")]));
+    assert!(s.refuses(request.clone()).server_is_busy.is_some());
+    c.env.pass_ms(5_000);
+    // This read tells the store the time.
+    assert_eq!(s.value("k0/0", c.ts()), "1");
+    assert_ne!(s.ok(request).one_pc_commit_ts, 0);
+    assert_eq!(s.value("k0/0", MAX), NONE);
+}

@@ -6,6 +6,7 @@
 //! | this transaction's range lock | success; a deletion replaces a weaker lock |
 //! | versions after `start_ts` | success: nothing was read, so nothing conflicts |
 //! | a key with [`MAX_STACK_DEPTH`] tombstones | `abort` |
+//! | many versions, and no known floor yet | `ServerIsBusy` |
 //!
 //! A late duplicate locks its ranges again. Whoever meets such a lock resolves it, which changes no row.
 
@@ -137,7 +138,7 @@ impl RangeWrites {
             }
         }
         for range in self.deleted() {
-            self.floor = self.floor.max(self.storage.floor(cx.reader, &range)?);
+            self.floor = self.floor.max(self.storage.floor(cx, &range)?);
             cx.reader.visit_fragments(Cf::RangeTombstone, &range, |fragment| {
                 let stack = Stack::of(fragment)?;
                 self.floor = self.floor.max(stack.newest());

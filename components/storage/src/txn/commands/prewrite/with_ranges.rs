@@ -1,6 +1,7 @@
 //! A prewrite that deletes or locks ranges beside its keys. `ranges::prewrite` has the cases of a range.
 
 use esker_model::Timestamp;
+use esker_raftstore::RequestError;
 use esker_rpc::proto::kvrpcpb::PrewriteResponse;
 
 use super::Prewrite;
@@ -29,11 +30,18 @@ pub(super) async fn prewrite(
     if prewrite.requires_exact && prewrite.exact_commit_ts > Some(storage.txn().clock.issued()) {
         storage.fresh_timestamp(target.region).await?;
     }
-    let needs = Needs { bytes: needs.bytes + ranges.bytes(), ranges: true, time: true, ..needs };
+    let bytes = needs.bytes + ranges.bytes();
+    // Syncing `max_ts` also gives the region a bound on the versions that it has inherited.
+    let needs = Needs { bytes, ranges: true, time: true, max_ts: true, ..needs };
     let decide = move |cx: CommandContext<'_>| {
         Ok((prewrite.decide_with_ranges(cx, &mut ranges)?, ranges.floor))
     };
-    let (response, floor) = storage.execute(target, keys, needs, decide).await?;
+    let outcome = storage.execute(target, keys, needs, decide).await;
+    if matches!(outcome, Err(StorageError::Region(RequestError::ServerIsBusy { .. }))) {
+        // The next attempt must know whether placement has passed that bound.
+        storage.fresh_timestamps(1).await;
+    }
+    let (response, floor) = outcome?;
     // After this wait, the timestamp of a second phase is above every version that it deletes.
     let commit_ts = Timestamp(response.one_pc_commit_ts).max(floor.next());
     storage.commit_wait(target.region, commit_ts).await?;
