@@ -20,7 +20,7 @@ use bytes::Bytes;
 use esker_model::KeyRange;
 
 use super::Transaction;
-use crate::error::ClientError;
+use crate::error::{ClientError, ErrorKind};
 
 const CONFLICTS_BEFORE_LOCKING: u32 = 2;
 const CONFLICTS_BEFORE_LOCKING_ALL: u32 = 5;
@@ -107,10 +107,26 @@ impl Escalation {
             .collect();
         in_order.extend(ranges.iter().map(|range| (range.start(), Some(*range))));
         in_order.sort_by_key(|(start, _)| *start);
+        let mut has_range_locks = true;
         for (key, range) in in_order {
-            match range {
-                Some(range) => txn.lock_range(range.clone()).await?,
-                None => txn.lock([key.clone()]).await?,
+            let Some(range) = range else {
+                txn.lock([key.clone()]).await?;
+                continue;
+            };
+            if has_range_locks {
+                match txn.lock_range(range.clone()).await {
+                    Ok(()) => continue,
+                    Err(error) if error.kind() != ErrorKind::IncompatibleVersion => {
+                        return Err(error);
+                    }
+                    Err(_) => has_range_locks = false,
+                }
+            }
+            // Until an upgrade has finished, the range's contended keys stand in for it.
+            let inside = self.contended.iter().filter(|key| range.contains(key));
+            let inside: Vec<Bytes> = inside.filter(is_exclusive).cloned().collect();
+            for key in inside {
+                txn.lock([key]).await?;
             }
         }
         let read = if locks_all { &read[..] } else { &[] };
