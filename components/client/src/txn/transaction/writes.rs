@@ -111,7 +111,7 @@ impl Transaction {
     /// transaction locks the range first, as [`lock_range`](Self::lock_range) does.
     ///
     /// # Errors
-    /// The kind `InvalidInput` if the range runs backwards.
+    /// Those of [`lock_range`](Self::lock_range).
     pub async fn delete_range(&mut self, range: impl IntoKeyRange) -> Result<(), ClientError> {
         let Some(range) = range.into_key_range()? else { return Ok(()) };
         self.require(Feature::RangeMutations).await?;
@@ -196,6 +196,8 @@ impl Transaction {
     ///
     /// # Errors
     /// Those of [`lock`](Self::lock), and the kind `InvalidInput` if the range runs backwards.
+    /// A pessimistic transaction that holds no lock yet also locks the range's first key. So this
+    /// call fails with [`ClientError::Conflict`] if that key has changed since an earlier read.
     pub async fn lock_range(&mut self, range: impl IntoKeyRange) -> Result<(), ClientError> {
         let Some(range) = range.into_key_range()? else { return Ok(()) };
         if self.locks.is_some() {
