@@ -4,7 +4,7 @@ use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use esker::Node;
-use esker_sql::Storage;
+use esker_sql::{Session, Storage};
 use gluesql_core::prelude::Glue;
 use gluesql_test_suite::*;
 use tokio::runtime::Runtime;
@@ -36,6 +36,19 @@ impl Tester<Storage<'static>> for Esker {
     fn get_glue(&mut self) -> &mut Glue<Storage<'static>> {
         &mut self.0
     }
+}
+
+#[test]
+fn the_rest_of_a_failed_transaction_has_no_effect() {
+    let db = RUNTIME.block_on(NODE.txn_client()).expect("a client");
+    let mut session = Session::new(RUNTIME.handle().clone(), db);
+    let insert = "INSERT INTO once VALUES (1)";
+    session.execute("CREATE TABLE once (id INT PRIMARY KEY)").expect("a table");
+    session.execute("BEGIN").expect("a transaction");
+    for sql in ["INSERT INTO missing VALUES (1)", insert, "COMMIT"] {
+        assert!(session.execute(sql).is_err(), "{sql}");
+    }
+    session.execute(insert).expect("the key is still free");
 }
 
 generate_store_tests!(test, Esker);
