@@ -133,6 +133,8 @@ async fn raw_and_transactional_operations_are_spans() {
             Ok::<_, ClientError>(txn.start_ts())
         });
         let start = run.await.expect("it commits");
+        db.snapshot(start).partitions("m".."n").await.expect("they are listed");
+        db.resolve_outcome(start, "a/k").await.expect("it is settled");
 
         let spans = log.with_message("new");
         let has = |name: &str| spans.iter().any(|line| line["span"]["call"] == name);
@@ -141,6 +143,7 @@ async fn raw_and_transactional_operations_are_spans() {
         for name in ["kv.put", "kv.get", "txn.begin", "txn.get", "scan", "txn.commit"] {
             assert!(has(name), "no span {name} in {spans:?}");
         }
+        assert!(has("snapshot.partitions") && has("txn.resolve_outcome"), "{spans:?}");
         assert_eq!(of_key("raw\\x1B").len(), 2);
         let get = of_key("a/k")[0];
         assert_eq!(get["span"]["start_ts"], start.0);

@@ -99,7 +99,9 @@ impl Snapshot {
         range: impl IntoKeyRange,
     ) -> Result<Vec<Partition>, ClientError> {
         let (kv, range) = (&self.client.kv, range.into_key_range()?);
-        kv.operation().run(kv.partitions::<CallRequest>(range)).await
+        let first = range.as_ref().map_or(&[][..], |range| &range.start()[..]);
+        let operation = kv.operation().named("snapshot.partitions", first);
+        operation.run(kv.partitions::<CallRequest>(range)).await
     }
 }
 

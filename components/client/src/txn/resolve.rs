@@ -169,7 +169,8 @@ impl TxnClient {
         key: impl AsRef<[u8]>,
     ) -> Result<Option<Timestamp>, ClientError> {
         let key = crate::range::owned(key);
-        self.kv.operation().run(self.outcome(start_ts, key)).await
+        let operation = self.kv.operation().named("txn.resolve_outcome", &key);
+        operation.run(self.outcome(start_ts, key)).await
     }
 
     async fn outcome(
