@@ -167,7 +167,9 @@ fn run(count: u64, job: fn(u64) -> Job) -> (u64, Counts) {
         Ok(summary) => {
             println!("{summary:?}");
             // Clients that complete no operations could not detect a violation.
-            assert!(summary.operations > seeds * 500, "hardly anything was done: {summary:?}");
+            // A program is several operations, and counts as one.
+            let least = if jobs[0].serializable { 200 } else { 500 };
+            assert!(summary.operations > seeds * least, "hardly anything was done: {summary:?}");
             (seeds, summary.counts)
         }
         Err(broken) => {
