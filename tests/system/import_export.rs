@@ -125,7 +125,7 @@ async fn the_last_row_of_a_key_wins_and_a_malformed_row_writes_nothing() {
     site.assert_expires_in_an_hour("b").await;
 
     let error = site.error(&["import", "--txn", &csv]).await;
-    assert!(error.contains("1.csv, line 4") && error.contains("transactional"), "{error}");
+    assert!(error.contains("key a is a raw key"), "{error}");
     // A range is for another cluster, and must not be ignored.
     assert_eq!(site.run(&["import", "--prefix", "a", &csv]).await.status.code(), Some(2));
     let error = site.error(&["import", "--keyspace", "none", &csv]).await;

@@ -71,6 +71,10 @@ pub(crate) struct Registry(BTreeMap<Option<String>, (Function, Arc<Threads>)>);
 
 impl Registry {
     pub fn new(functions: &Functions, read_threads: usize) -> Self {
+        // The series must exist before the first run, or a rate would miss that run.
+        for name in functions.0.keys().map(String::as_str).chain([COUNT_LABEL]) {
+            count_runs(name.to_owned(), "ok", 0);
+        }
         let named = functions.0.iter().map(|(name, it)| (Some(name.clone()), Arc::clone(it)));
         let all = named.chain([(None, Arc::new(count) as Function)]);
         Registry(all.map(|(name, it)| (name, (it, Threads::new(read_threads)))).collect())
@@ -150,6 +154,10 @@ fn record_outcome(function: String, response: &CallResponse) {
         Some(Cause::TimeLimit | Cause::Stuck) => "time_limit",
         Some(Cause::ResultTooLarge) => "too_large",
     };
+    count_runs(function, outcome, 1);
+}
+
+fn count_runs(function: String, outcome: &'static str, runs: u64) {
     metrics::counter!("esker_function_runs_total", "function" => function, "outcome" => outcome)
-        .increment(1);
+        .increment(runs);
 }

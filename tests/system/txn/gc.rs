@@ -107,7 +107,8 @@ async fn collection_runs_by_itself_behind_barriers_transactions_and_snapshots() 
 
     placement.delete_gc_barrier("backup").await?;
     held_at(&world, txn.start_ts().previous(), "transaction or snapshot").await;
-    assert_eq!(txn.get("a/read").await?, some("seen"));
+    // The key has changed, so a validated read would fail the commit.
+    assert_eq!(txn.snapshot().get("a/read").await?, some("seen"));
     txn.put("t/written", "late").await?;
     txn.commit().await?;
 
