@@ -134,6 +134,18 @@ async fn the_last_row_of_a_key_wins_and_a_malformed_row_writes_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn transactional_rows_keep_their_expiry_through_an_import_and_an_export() {
+    let site = Site::start().await;
+    let rows = "key,value,expires_at\na,1,2999-01-01T00:00:00Z\nb,2,2001-01-01T00:00:00Z\nc,3,\n";
+    site.json(&["import", "--txn", &site.file("rows.csv", rows)]).await;
+    let exported = site.run(&["export", "--txn"]).await.output;
+    let row = |line| serde_json::from_str::<Value>(line).expect("JSON")["expires_at"].take();
+    let expiries: Vec<Value> = exported.lines().map(row).collect();
+    assert_eq!(expiries, [json!("2999-01-01T00:00:00Z"), Value::Null], "{exported}");
+    site.cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn exported_raw_keys_are_imported_exactly_from_files_and_pipes() {
     let (source, target) = tokio::join!(Site::start(), Site::start());
     source.kv.batch_put(awkward_pairs()).await.expect("the pairs are written");

@@ -134,7 +134,8 @@ fn the_oldest_waiter_gets_a_range_next_and_its_holder_waits_for_none_of_them() {
     let second = s.queue(wait_for_range(&young, "a..e"));
     let first = s.queue(wait_for_range(&old, "a..e"));
     s.ok(t.wait_for("a"));
-    assert_eq!(s.waits().len(), 2);
+    // A new lock on their key wakes both waiters, which find the range still locked.
+    c.until("both wait again", || s.waits().len() == 2);
     s.ok(t.resolve(0));
     first.ok();
     s.ok(old.resolve(0));
