@@ -140,6 +140,6 @@ impl IndexMut for Storage<'_> {
             return Err(IndexError::IndexNameDoesNotExist(name.to_owned()).into());
         }
         self.insert_schema(&schema)?;
-        self.write(async |txn| txn.delete_range(&of_table(table).subspace(&name)).await)
+        self.write(async |txn| txn.delete_range(of_table(table).subspace(&name)).await)
     }
 }

@@ -52,7 +52,7 @@ impl Store for Storage<'_> {
     }
 
     fn fetch_all_schemas(&self) -> Result<Vec<Schema>> {
-        let scan = self.read(async |txn| Ok(txn.range(&Subspace::from("schema"))))?;
+        let scan = self.read(async |txn| Ok(txn.range(Subspace::from("schema"))))?;
         self.values(scan).map(|schema| decode(&schema?)).collect()
     }
 
@@ -61,7 +61,7 @@ impl Store for Storage<'_> {
     }
 
     fn scan_data<'a>(&'a self, table: &str) -> Result<RowIter<'a>> {
-        let scan = self.read(async |txn| Ok(txn.range(&rows(table))))?;
+        let scan = self.read(async |txn| Ok(txn.range(rows(table))))?;
         let records = self.values(scan).map(|record| decode::<Record>(&record?));
         Ok(Box::new(records.map(|record| record.map(|record| (record.key, record.values)))))
     }
@@ -77,8 +77,8 @@ impl StoreMut for Storage<'_> {
     fn delete_schema(&mut self, table: &str) -> Result<()> {
         self.write(async |txn| {
             txn.delete(schema_key(table)).await?;
-            txn.delete_range(&rows(table)).await?;
-            txn.delete_range(&index::of_table(table)).await
+            txn.delete_range(rows(table)).await?;
+            txn.delete_range(index::of_table(table)).await
         })
     }
 
