@@ -5,7 +5,9 @@ use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::Duration;
 
 use esker::tuple::{Subspace, Versionstamp};
-use esker::{Bytes, ClientError, ErrorKind, Pair, Transaction, TxnClient, TxnOptions, prefix};
+use esker::{
+    Bytes, ClientError, ErrorKind, Isolation, Pair, Transaction, TxnClient, TxnOptions, prefix,
+};
 use esker_rpc::service::Request;
 use futures_util::future::try_join_all;
 use rand::{RngExt, SeedableRng};
@@ -329,6 +331,26 @@ async fn a_range_is_deleted_beside_busy_writers() -> Outcome {
     let mut survivors: Vec<Bytes> = later.flat_map(|(_, keys)| keys).collect();
     survivors.sort();
     assert_eq!(rows(db, "").await?.into_iter().map(|(key, _)| key).collect::<Vec<_>>(), survivors);
+    world.stop().await;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_writer_that_follows_a_range_lock_commits_above_its_holder() -> Outcome {
+    let world = World::start().await;
+    let db = &world.client;
+    for isolation in [Isolation::Serializable, Isolation::Snapshot] {
+        let mut holder = db.begin(TxnOptions { isolation, ..lasting(true) }).await?;
+        holder.lock_range(prefix("m/")).await?;
+        holder.range(prefix("m/")).to_vec().await?;
+        holder.put("m/held", "").await?;
+        // Like a writer that has waited for the lock, this one has no timestamp from after it.
+        let mut writer = db.begin(TxnOptions { causal: true, ..TxnOptions::default() }).await?;
+        writer.put("m/late", "").await?;
+        let held_until = holder.commit().await?;
+        db.flush().await;
+        assert!(writer.commit().await? > held_until, "{isolation:?}");
+    }
     world.stop().await;
     Ok(())
 }

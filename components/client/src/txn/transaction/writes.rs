@@ -13,9 +13,9 @@ use crate::error::{ClientError, ErrorKind};
 use crate::range::{IntoKeyRange, owned};
 use crate::txn::buffer::{Placeholder, Value};
 use crate::txn::commit::{anchor, placeholder_key};
-use crate::txn::integer;
 use crate::txn::pessimistic::Since;
 use crate::txn::read_set::FirstExpiry;
+use crate::txn::{Isolation, integer};
 
 impl Transaction {
     /// Writes a value. A pessimistic transaction locks the key first, as [`lock`](Self::lock) does.
@@ -204,7 +204,10 @@ impl Transaction {
             self.require(Feature::RangeMutations).await?;
         }
         self.take_range(&range).await?;
-        if self.locks.is_none() || self.shared.fixed().is_some() {
+        // A range lock leaves no record, so only a validation makes a writer that has waited for it
+        // commit later. A serializable transaction validates what it reads anyway.
+        let is_unvalidated = self.options.isolation == Isolation::Snapshot;
+        if self.locks.is_none() || self.shared.fixed().is_some() || is_unvalidated {
             self.add_read_conflict(range)?;
         }
         Ok(())
