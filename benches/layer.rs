@@ -3,11 +3,12 @@
 //! Three nodes run as child processes of this program, and the clients in it. Each load alternates
 //! with its baseline in short rounds, and the table has the median of the rounds' ratios.
 //!
-//! `cargo bench --profile measure --bench layer -- add` runs the loads whose names contain `add`.
+//! `make bench-layer ARGS='add --clients 32'` runs the loads whose names contain `add`.
 
 use std::error::Error;
 use std::time::{Duration, Instant};
 
+use clap::Parser;
 use esker::{
     ClientError, Isolation, Node, PlacementClient, Transaction, TxnClient, TxnOptions, prefix,
 };
@@ -20,7 +21,6 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 type Outcome<T> = Result<T, Box<dyn Error>>;
 
-const CLIENTS: usize = 32;
 const ROUNDS: usize = 7;
 const ROUND: Duration = Duration::from_millis(700);
 /// The number of keys that each client has in each of the regions `a`, `b` and `c`.
@@ -34,6 +34,22 @@ const POLLS: usize = 200;
 /// The number of keys that one transaction loads.
 const BATCH: usize = 1_000;
 static VALUE: [u8; 100] = [b'7'; 100];
+
+#[derive(Parser)]
+struct Arguments {
+    /// Runs only the loads whose names contain this.
+    #[arg(default_value = "")]
+    filter: String,
+    /// The number of concurrent transactions.
+    #[arg(long, default_value_t = 128)]
+    clients: usize,
+    /// Runs a node, with this directory, address and list of members.
+    #[arg(long, num_args = 3, hide = true)]
+    node: Vec<String>,
+    /// Cargo passes this to every benchmark.
+    #[arg(long = "bench", hide = true)]
+    _bench: bool,
+}
 
 #[derive(Clone, Copy)]
 enum Load {
@@ -83,17 +99,20 @@ fn amount(value: &[u8]) -> u64 {
 
 #[tokio::main]
 async fn main() -> Outcome<()> {
-    let arguments: Vec<String> = std::env::args().skip(1).filter(|it| it != "--bench").collect();
-    if let [directory, address, members] = &arguments[..] {
+    let Arguments { filter, clients, node, .. } = Arguments::parse();
+    if let [directory, address, members] = &node[..] {
         return serve(directory, address, members).await;
     }
-    let is_wanted = |name: &str| arguments.iter().all(|part| name.contains(part));
+    let is_wanted = |name: &str| name.contains(&filter);
 
     let (root, members) = (tempfile::tempdir()?, [(); 3].map(|()| free_address()));
     let program = std::env::current_exe()?;
     let mut nodes = members.each_ref().map(|address| {
         let directory = root.path().join(address);
-        Process::spawn(&program, &[&directory.to_string_lossy(), address, &members.join(",")])
+        Process::spawn(
+            &program,
+            &["--node", &directory.to_string_lossy(), address, &members.join(",")],
+        )
     });
     for node in &mut nodes {
         node.line_after("ready").await;
@@ -107,13 +126,18 @@ async fn main() -> Outcome<()> {
     let bounds = ["b", "c", "catalog", "queue"].map(String::from).into_iter().chain(parts);
     db.split_region(bounds.collect::<Vec<_>>()).await?;
     for range in ["a", "b", "c"] {
-        fill(&db, range, CLIENTS * KEYS).await?;
+        fill(&db, range, clients * KEYS).await?;
     }
     db.put("catalog", &VALUE[..]).await?;
 
     println!("{:<40} {:>10} {:>10} {:>7}  least to most", "a second", "load", "baseline", "ratio");
     for (name, load, baseline) in LOADS.into_iter().filter(|(name, ..)| is_wanted(name)) {
-        compare(name, async || rate(&db, load).await, async || rate(&db, baseline).await).await?;
+        compare(
+            name,
+            async || rate(&db, load, clients).await,
+            async || rate(&db, baseline, clients).await,
+        )
+        .await?;
     }
     if is_wanted("queue") {
         let (used, fresh) =
@@ -194,7 +218,7 @@ async fn compare(
 }
 
 /// The transactions a second of all clients together, including the background work that they cause.
-async fn rate(db: &TxnClient, load: Load) -> Outcome<f64> {
+async fn rate(db: &TxnClient, load: Load, clients: usize) -> Outcome<f64> {
     let began = Instant::now();
     let options = match load {
         Load::Transfer(isolation) | Load::FiveReads(isolation) => {
@@ -202,10 +226,10 @@ async fn rate(db: &TxnClient, load: Load) -> Outcome<f64> {
         }
         _ => TxnOptions::default(),
     };
-    let mut clients = tokio::task::JoinSet::new();
-    for client in 0..CLIENTS {
+    let mut tasks = tokio::task::JoinSet::new();
+    for client in 0..clients {
         let db = db.clone();
-        clients.spawn(async move {
+        tasks.spawn(async move {
             let mut done = 0;
             while began.elapsed() < ROUND {
                 db.run_with(options, async move |txn| transact(txn, load, client, done).await)
@@ -215,7 +239,7 @@ async fn rate(db: &TxnClient, load: Load) -> Outcome<f64> {
             Ok::<_, ClientError>(done)
         });
     }
-    let done = clients.join_all().await.into_iter().sum::<Result<usize, _>>()?;
+    let done = tasks.join_all().await.into_iter().sum::<Result<usize, _>>()?;
     db.flush().await;
     Ok(done as f64 / began.elapsed().as_secs_f64())
 }
@@ -240,7 +264,7 @@ async fn transact(
             (vec![own("a", 0)], vec![own("a", 0)])
         }
         Load::Add { is_shared, is_alone } => {
-            txn.add(key("b/counter", if is_shared { CLIENTS } else { client }), 1).await?;
+            txn.add(key("b/counter", if is_shared { 0 } else { client }), 1).await?;
             (Vec::new(), if is_alone { Vec::new() } else { vec![own("a", 0)] })
         }
     };
