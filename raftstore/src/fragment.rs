@@ -2,7 +2,7 @@
 //!
 //! The fragments of one family never overlap, and none crosses a region boundary. Each is stored
 //! under the start of its range. So they belong to a region as ordinary pairs do, and snapshots,
-//! merges and checksums need not know them. Only a split does: it [divides](divide) the fragments
+//! merges and checksums need not know them. Only a split does: it divides the fragments
 //! that its keys fall into. The payload means nothing to this crate.
 //!
 //! ```text
