@@ -5,6 +5,10 @@
 //!
 //! `make bench-layer ARGS='add --clients 32'` runs the loads whose names contain `add`.
 
+// This program spawns transactions as a layer does. The limit is below the default, so that the
+// build fails here before Esker's futures leave a layer no depth for its own calls.
+#![recursion_limit = "100"]
+
 use std::error::Error;
 use std::time::{Duration, Instant};
 

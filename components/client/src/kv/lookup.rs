@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 
 use super::cache::Route;
 use super::{Failure, KvClient, Retry, Wait};
@@ -44,8 +45,7 @@ impl KvClient {
     pub(super) async fn route(&self, key: &Bytes) -> Result<Arc<Route>, Failure> {
         match self.cached_route(At::Key, key) {
             Some(route) => Ok(route),
-            // Boxed, because a rare lookup would make every request's future as large.
-            None => Box::pin(self.look_up(At::Key, key)).await,
+            None => self.look_up(At::Key, key).await,
         }
     }
 
@@ -57,12 +57,22 @@ impl KvClient {
     }
 
     /// Looks up a region after a cache miss.
-    pub(super) async fn look_up(&self, at: At, key: &Bytes) -> Result<Arc<Route>, Failure> {
-        let _permit = tokio::time::timeout(MAX_PERMIT_WAIT, self.shared.lookups.acquire()).await;
-        match self.cached_route(at, key) {
-            Some(route) => Ok(route),
-            None => self.ask_placement(at, key).await,
-        }
+    ///
+    /// A rare lookup must not make every request's future as large. Its type is erased too, or a
+    /// program that spawns a transaction would exceed the compiler's recursion limit.
+    pub(super) fn look_up<'a>(
+        &'a self,
+        at: At,
+        key: &'a Bytes,
+    ) -> BoxFuture<'a, Result<Arc<Route>, Failure>> {
+        Box::pin(async move {
+            let _permit =
+                tokio::time::timeout(MAX_PERMIT_WAIT, self.shared.lookups.acquire()).await;
+            match self.cached_route(at, key) {
+                Some(route) => Ok(route),
+                None => self.ask_placement(at, key).await,
+            }
+        })
     }
 
     async fn ask_placement(&self, at: At, key: &Bytes) -> Result<Arc<Route>, Failure> {

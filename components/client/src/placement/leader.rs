@@ -20,6 +20,7 @@ use esker_rpc::proto::pdpb::pd_client::PdClient;
 use esker_rpc::proto::pdpb::{
     GetMembersRequest, GetMembersResponse, Member, RequestHeader, ResponseHeader,
 };
+use futures_util::FutureExt as _;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
@@ -285,13 +286,13 @@ impl Leader {
     /// Searches for the leader once, unless another task has searched since the connection of this
     /// generation was handed out. If no leader is reached, only the forwarder changes.
     pub(super) async fn refresh(&self, failed_generation: u64) {
-        self.search(failed_generation, true).await;
+        self.search(failed_generation, true).boxed().await;
     }
 
     /// As [`refresh`](Self::refresh), for a connection that has not failed but is silent. The
     /// connection stays if its member still leads.
     pub(super) async fn probe(&self, generation: u64) {
-        self.search(generation, false).await;
+        self.search(generation, false).boxed().await;
     }
 
     /// Searches for the leader if a response has `named` a leader other than the member that was
@@ -305,6 +306,8 @@ impl Leader {
         self.current().generation != asked.generation
     }
 
+    /// Callers erase this future's type, which is too deep for the compiler's recursion limit once a
+    /// program has nested its own calls around it.
     async fn search(&self, generation: u64, failed: bool) {
         let wanted = Instant::now();
         let mut last_search = self.last_search.lock().await;

@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use esker_model::Timestamp;
+use futures_util::FutureExt as _;
 use tokio::time::Instant;
 
 use super::buffer::{Buffer, Entry};
@@ -80,7 +81,8 @@ impl Transaction {
     /// [`ClientError::is_retryable`] says whether it is worth running again.
     pub async fn commit(mut self) -> Result<Timestamp, ClientError> {
         let first = self.buffer.entries().next().map(|(key, _)| key.clone()).unwrap_or_default();
-        self.operation().named("txn.commit", &first).run(self.commit_buffer()).await
+        // The erased type keeps a program that spawns this within the compiler's recursion limit.
+        self.operation().named("txn.commit", &first).run(self.commit_buffer().boxed()).await
     }
 
     async fn commit_buffer(&mut self) -> Result<Timestamp, ClientError> {
