@@ -94,7 +94,9 @@ build_deb() {
     rm "$share/doc/esker/LICENSE"
     printf 'esker (%s) unstable; urgency=medium\n\n  * See CHANGELOG.md.\n\n -- %s <%s>  %s\n' \
         "$version" "$name" "$email" "$(date -uR -d "@$SOURCE_DATE_EPOCH")" >packaging/stage/changelog
-    "$deb" --no-build --no-strip --deb-version "$version" --maintainer "$name <$email>" \
+    # The system's libgcc must be found first, because that of another GCC belongs to no package.
+    LD_LIBRARY_PATH=/lib/$(dpkg-architecture -qDEB_HOST_MULTIARCH) \
+        "$deb" --no-build --no-strip --deb-version "$version" --maintainer "$name <$email>" \
         --output "$work/packages/" >/dev/null
 }
 

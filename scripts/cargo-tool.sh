@@ -5,6 +5,5 @@
 set -euo pipefail
 
 prefix=${XDG_CACHE_HOME:-$HOME/.cache}/esker/$1-$2
-# These programs run for seconds, so optimising them would take longer than it saves.
-[[ -x $prefix/bin/$1 ]] || "${CARGO:-cargo}" install --debug --locked --root "$prefix" "${@:3}" "$1@$2" >&2
+[[ -x $prefix/bin/$1 ]] || "${CARGO:-cargo}" install --locked --root "$prefix" "${@:3}" "$1@$2" >&2
 echo "$prefix/bin/$1"
